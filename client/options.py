@@ -74,7 +74,7 @@ class MessageView(enum.IntEnum):
     FULL = message_pb2.MESSAGE_VIEW_FULL
     """All of `derived`."""
     HEADER = message_pb2.MESSAGE_VIEW_HEADER
-    """BASIC and `header`, the block as it was written; in get_message and get_messages only."""
+    """BASIC, the raw `header` and `crlf_size_bytes`; in get_message and get_messages only."""
 
 
 class MessageOrder(enum.IntEnum):

@@ -41,6 +41,7 @@ from mailraft.v1 import (
 
 def services_of(node: Node, maps: Maps, version: str, stopping: asyncio.Event) -> list[Service]:
     accounts, cluster, steps = Accounts(), Cluster(node, maps, version), Steps()
+    lists = messages.Lists(steps)
     mail = (
         service(
             account_pb2.DESCRIPTOR.services_by_name["AccountService"],
@@ -70,8 +71,8 @@ def services_of(node: Node, maps: Maps, version: str, stopping: asyncio.Event) -
             expunge.UndeleteMessages,
             messages.GetMessage,
             messages.BatchGetMessages,
-            messages.Lists(steps).ListMessages,
-            messages.ListUids,
+            lists.ListMessages,
+            lists.ListUids,
             Searches(steps).SearchMessages,
             Threads(steps).BatchGetThreads,
             changes.ListChanges,

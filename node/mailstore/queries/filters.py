@@ -12,29 +12,19 @@ thread.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.errors import Refused, bad_field, mailbox_not_found
-from mailraft.node.mailstore.queries.folding import folded
 from mailraft.v1 import error_pb2, message_pb2, search_pb2
 from mailraft.wire import tokens
+from mailraft.wire.folding import containing, folded_field, header_texts
 
 LEVELS_MAX = 16
 NODES_MAX = 256
 FILTER_MAX_BYTES = 16 * 1024
-# Folded text has no capital letter, so nothing is found across two values.
-_BETWEEN = " A "
 
-_ADDRESSES = {
-    "from": "from_addrs",
-    "sender": "sender_addrs",
-    "reply-to": "reply_to_addrs",
-    "to": "to_addrs",
-    "cc": "cc_addrs",
-    "bcc": "bcc_addrs",
-}
 _TEXT_FIELDS = {
     search_pb2.TEXT_FIELD_FROM: "from",
     search_pb2.TEXT_FIELD_TO: "to",
@@ -67,8 +57,7 @@ class Candidate:
     def folded(self, name: str) -> str | None:
         """All values of a header field that Derived has, for comparisons; None: it has none."""
         if name not in self._folded:
-            values = header_texts(self, name)
-            self._folded[name] = _BETWEEN.join(map(folded, values)) if values else None
+            self._folded[name] = folded_field(self.derived, name)
         return self._folded[name]
 
     @property
@@ -92,34 +81,6 @@ CheckUidValidity = Callable[[int, int], None]  # mailbox number, UIDVALIDITY; ra
 
 def unsupported(what: str) -> Refused:
     return Refused(error_pb2.ERROR_REASON_FILTER_UNSUPPORTED, f"filter: {what} is not supported")
-
-
-def header_texts(candidate: Candidate, name: str) -> list[str] | None:
-    """The values of a header field as far as Derived has them; None: it never has this field."""
-    derived = candidate.derived
-    envelope = derived.envelope
-    if name in _ADDRESSES:
-        return [address_text(each) for each in getattr(envelope, _ADDRESSES[name])]
-    match name:
-        case "subject":
-            found: Iterable[str] = [envelope.subject]
-        case "date":
-            found = [envelope.date]
-        case "message-id":
-            found = [f"<{envelope.message_id}>"] if envelope.message_id else []
-        case "in-reply-to":
-            found = [f"<{each}>" for each in envelope.in_reply_to]
-        case "references":
-            found = [f"<{each}>" for each in derived.references]
-        case _:
-            return None
-    return [each for each in found if each]
-
-
-def address_text(address: message_pb2.Address) -> str:
-    """As it stands in a header: name <mailbox@host>."""
-    plain = f"{address.mailbox}@{address.host}" if address.host else address.mailbox
-    return f"{address.name} <{plain}>" if address.name and plain else address.name or plain
 
 
 class Compiler:
@@ -258,16 +219,16 @@ class Compiler:
     def _header(self, name: str, value: str) -> Test:
         if not name:
             raise bad_field("filter: header.name must not be empty")
-        if header_texts(Candidate(record_pb2.MessageRecord()), name) is not None:
+        if header_texts(message_pb2.Derived(), name) is not None:
             return _derived_header(name, value)
-        return _text_header(name, _containing(value))
+        return _text_header(name, containing(value))
 
     def _text(self, field: search_pb2.TextField.ValueType, value: str) -> Test:
         if not value:
             raise bad_field("filter: text.value must not be empty")
         if field in _TEXT_FIELDS:
             return _derived_header(_TEXT_FIELDS[field], value)
-        contains = _containing(value)
+        contains = containing(value)
         in_body = _in_text(lambda text: contains(text.body))
         match field:
             case search_pb2.TEXT_FIELD_BODY:
@@ -297,15 +258,6 @@ def _first(decides: bool, tests: Sequence[Test]) -> Test:
     return test
 
 
-def _containing(value: str) -> Callable[[str], bool]:
-    """Whether a folded text contains a value. A blank asked for may be an end of the text."""
-    wanted = folded(value)
-    begins, ends, whole = wanted.lstrip(), wanted.rstrip(), wanted.strip()
-    return lambda text: (
-        wanted in text or text.startswith(begins) or text.endswith(ends) or text == whole
-    )
-
-
 def _in_text(says: Callable[[Text], bool]) -> Test:
     return lambda each: None if each.text is None else says(each.text)
 
@@ -318,9 +270,7 @@ def _text_header(name: str, contains: Callable[[str], bool]) -> Test:
 
 def _derived_header(name: str, value: str) -> Test:
     """In what Derived has of a field; where it was cut, in all of it."""
-    if name in _ADDRESSES:
-        value = value.replace('"', "")  # Derived has names without their quotes
-    contains = _containing(value)
+    contains = containing(value, name)
     in_text = _text_header(name, lambda found: contains(found.replace('"', "")))
 
     def test(each: Candidate) -> bool | None:

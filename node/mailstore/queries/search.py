@@ -32,13 +32,9 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.interfaces import View
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries, search_walks
-from mailraft.node.mailstore.queries.filters import (
-    Candidate,
-    Test,
-    address_text,
-    unsupported,
-)
+from mailraft.node.mailstore.queries.filters import Candidate, Test, unsupported
 from mailraft.node.mailstore.queries.threads import Collapse, Threads
+from mailraft.wire.folding import address_text
 
 EXAMINED_MAX = 2_000  # messages that a walked page looks at
 SORTED_MAX = 10_000  # messages in scope of a sorted search
@@ -91,6 +87,8 @@ class Query:
     collapse: bool = False  # to the first match of each thread
     # Over all mailboxes: pages end in places that nodes before 0.4.0 do not know.
     by_number: bool = True
+    # Rising ranges of the mailbox outside of which nothing matches; none: that is not known.
+    uids: Sequence[tuple[int, int]] = ()
 
 
 @dataclass(slots=True)
@@ -143,6 +141,8 @@ def _walk_for(query: Query, position: bytes) -> search_walks.Walk:
     wanted, descending = query.sort[0]
     if query.mailbox:
         by_uid = wanted is Property.UID
+        if by_uid and query.uids and not descending:
+            return search_walks.AmongUids(query.mailbox, query.uids)
         return search_walks.InMailbox(query.mailbox, by_uid=by_uid, descending=descending)
     if search_walks.is_in_all(position) if position else query.by_number:
         return search_walks.InAll(query.account_id, descending=descending)

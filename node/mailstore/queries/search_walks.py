@@ -8,7 +8,7 @@ its number: its UIDs come and go as it is moved and linked.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import groupby, islice
 from operator import itemgetter
@@ -113,6 +113,25 @@ class InMailbox:
             before = mailbox < last_mailbox
             return keys.received(prefix, mailbox, time_ms + 1 if before else time_ms, 0)
         return key if self._descending else key + b"\x00"
+
+
+class AmongUids(InMailbox):
+    """Some ranges of one mailbox by rising UID. They may overlap."""
+
+    def __init__(self, mailbox: int, ranges: Sequence[tuple[int, int]]) -> None:
+        super().__init__(mailbox, by_uid=True, descending=False)
+        self._ranges = ranges
+
+    def _rows(
+        self, view: View, prefix: bytes, place: tuple[int, int, int] | None
+    ) -> Iterator[_Row]:
+        mailbox, done = self._mailbox, place[2] if place else 0
+        for first, last in self._ranges:
+            if last > done:
+                start = keys.uid(prefix, mailbox, max(first, done + 1))
+                end = keys.uid(prefix, mailbox, last) + b"\0"
+                yield from _walk(view, mailbox, start, end, by_uid=True, descending=False)
+                done = last
 
 
 class InAllByMailbox(InMailbox):

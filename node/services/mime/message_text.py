@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from mailraft.node.mailstore.queries.filters import Text
-from mailraft.node.mailstore.queries.folding import folded_pieces
 from mailraft.node.services.mime import charsets, html_text, transfer
 from mailraft.node.services.mime import parts as mime
 from mailraft.node.services.mime.encoded_words import decoded
 from mailraft.node.services.mime.fields import BYTE_ORDER_MARK, FIELDS_MAX
 from mailraft.v1 import blob_pb2 as pb
+from mailraft.wire.folding import folded_pieces
 
 # Of one message, from its beginning: long mails are long by what is attached.
 MESSAGE_MAX_BYTES = 4 * 1024 * 1024

@@ -8,7 +8,9 @@ from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import Call
-from mailraft.node.services.reading import blob_source
+from mailraft.node.services.reading import blob_source, line_ends
+from mailraft.v1 import message_pb2
+from mailraft.wire import tokens
 
 HEADER_MAX_BYTES = 64 * 1024
 # Of one page: messages, and what is unpacked and verified for them.
@@ -38,14 +40,18 @@ class Headers:
     def spent(self) -> bool:
         return self._read >= PAGE_MESSAGES_MAX or self._read_bytes >= PAGE_READ_MAX_BYTES
 
-    async def of(self, message: int) -> bytes:
-        """Empty where it is too long, or the message went meanwhile. Raises BLOB_CORRUPT."""
+    async def add_to(self, message: message_pb2.Message) -> None:
+        """What the view HEADER has beyond BASIC, unless it went meanwhile. Raises BLOB_CORRUPT."""
+        number = tokens.parse_message_id(message.id)
         await self._call.step.give_way()
         try:
-            row = queries.body_of_message(self._replica.view, self._account_id, message)
+            row = queries.body_of_message(self._replica.view, self._account_id, number)
         except Refused:
-            return b""
+            return
         first = blob_source.bodies_of(row)[0]
         self._read += 1
         self._read_bytes += first.size_bytes
-        return block_of(await blob_source.opened(self._replica, first, self._call))
+        raw = await blob_source.opened(self._replica, first, self._call)
+        message.header = block_of(raw)
+        if len(raw) == row.size_bytes:
+            message.crlf_size_bytes = line_ends.crlf_size(raw)

@@ -52,7 +52,7 @@ async def GetMessage(request: pb.GetMessageRequest, call: Call) -> pb.GetMessage
     record = queries.message(at.view, request.account_id, number)
     message = convert.Messages(at.view, request.account_id, shown).show(record)
     if shown == convert.HEADER:
-        message.header = await Headers(at.replica, request.account_id, call).of(number)
+        await Headers(at.replica, request.account_id, call).add_to(message)
     return pb.GetMessageResponse(state=at.state, served=at.served, message=message)
 
 
@@ -119,12 +119,12 @@ async def _with_headers(rows: Iterable[_Shown], headers: Headers) -> tuple[list[
         if headers.spent:
             return listed[:done], place
         if message is not None:
-            message.header = await headers.of(tokens.parse_message_id(message.id))
+            await headers.add_to(message)
     return listed, 0
 
 
 class Lists:
-    """ListMessages, with what it keeps of earlier answers."""
+    """ListMessages, with what it keeps of earlier answers, and ListUids."""
 
     def __init__(self, steps: Steps) -> None:
         self._steps, self._summaries = steps, Summaries()
@@ -188,33 +188,37 @@ class Lists:
             fitting.append(message)
         return fitting
 
-
-async def ListUids(request: pb.ListUidsRequest, call: Call) -> pb.ListUidsResponse:
-    """A page reads at most queries.UIDS_MAX rows, so that no call holds up the others for long."""
-    validate.account_id(request.account_id)
-    at = await read_levels.read(request.account_id, request.read_options, call)
-    record = mailboxes.named(at.view, request)
-    bound = ("ListUids", request.account_id, record.mailbox, record.uid_validity)
-    start = _opened(request.page_token, bound, _UID)
-    ranges, following = [] if start else uid_gaps.all_uids(at.view, request.account_id, record), 0
-    if not ranges:
-        ranges, following = queries.uid_ranges(
-            at.view, request.account_id, record.mailbox, start[0] if start else 0
+    async def ListUids(self, request: pb.ListUidsRequest, call: Call) -> pb.ListUidsResponse:
+        """A page walks at most queries.UIDS_MAX rows, so that no call holds up the others."""
+        validate.account_id(request.account_id)
+        at = await read_levels.read(request.account_id, request.read_options, call)
+        record = mailboxes.named(at.view, request)
+        bound = ("ListUids", request.account_id, record.mailbox, record.uid_validity)
+        start = _opened(request.page_token, bound, _UID)
+        ranges: list[tuple[int, int]] = []
+        following = 0
+        with closing(SteadyView(at.replica.view)) as view:
+            if not start:
+                work = uid_gaps.all_uids(view, request.account_id, record, self._steps.over)
+                ranges = await self._steps.run(work, view, call)
+            if not ranges:
+                ranges, following = queries.uid_ranges(
+                    view, request.account_id, record.mailbox, start[0] if start else 0
+                )
+        pairs_max = validate.page_size(request.page_size, UID_PAIRS_MAX, UID_PAIRS_MAX)
+        if len(ranges) > pairs_max:
+            del ranges[pairs_max:]
+            following = ranges[-1][1]
+        token = tokens.page_token(bound, _UID.pack(following)) if following else ""
+        return pb.ListUidsResponse(
+            state=at.state,
+            served=at.served,
+            ranges=chain.from_iterable(ranges),
+            next_page_token=token,
+            mailbox_id=tokens.mailbox_id(record.mailbox),
+            uid_validity=record.uid_validity,
+            uid_next=record.uid_next,
         )
-    pairs_max = validate.page_size(request.page_size, UID_PAIRS_MAX, UID_PAIRS_MAX)
-    if len(ranges) > pairs_max:
-        del ranges[pairs_max:]
-        following = ranges[-1][1]
-    token = tokens.page_token(bound, _UID.pack(following)) if following else ""
-    return pb.ListUidsResponse(
-        state=at.state,
-        served=at.served,
-        ranges=chain.from_iterable(ranges),
-        next_page_token=token,
-        mailbox_id=tokens.mailbox_id(record.mailbox),
-        uid_validity=record.uid_validity,
-        uid_next=record.uid_next,
-    )
 
 
 def _by_id(view: View, account_id: str, asked: str) -> record_pb2.MessageRecord | None:

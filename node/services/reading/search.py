@@ -36,6 +36,8 @@ REPLY_S = 0.5
 HEADER_INLINE_MAX_BYTES = 4 * 1024
 # A reply of UIDs alone goes on for so long, and over so many messages.
 UIDS_S, UIDS_MAX = 0.5, 100_000
+# Of UIDs that are sought one by one: a search cannot pause among those that are empty.
+RANGES_MAX = 500
 
 _Show = Callable[[record_pb2.MessageRecord], message_pb2.Message]
 _NEWEST_FIRST: search.SortKey = (search.Property.RECEIVED, True)
@@ -107,10 +109,8 @@ class Searches:
                 texts=TEXTS_MAX,
                 collapse=request.collapse_threads,
                 by_number=call.node.cluster.feature_level >= feature_levels.SEARCH_PLACES,
+                uids=_uids_of(request),
             )
-            first, last = _span(request)
-            if first > 1 and not position:
-                position = search_walks.place_in_mailbox(mailbox, first - 1, 0)
             try:
                 work = search.search(view, query, position)
                 found = await self._steps.run(work, view, call)
@@ -119,17 +119,12 @@ class Searches:
             response = pb.SearchMessagesResponse(
                 state=at.state, served=at.served, examined_messages=found.examined + threads.read
             )
-            show: _Show = convert.Messages(view, request.account_id, shown).show
+            show = convert.Messages(view, request.account_id, shown).show
             if found.unsure or found.rivals:
-                if not request.uids_only:  # the view is good until the first await
-                    show = _of({record.message: show(record) for record in found.messages})
+                view.pin()  # what is shown afterwards is of the same state
                 found = await _by_text(_Texts(at, query, asked, call), found, page_size, call)
             if request.uids_only:
-                uids = [search_walks.uid_and_time(each)[0] for each in found.positions]
-                response.uid_ranges.extend(chain.from_iterable(changes_mailbox.ranges(uids, ())))
-                following = found.following
-                if following and search_walks.uid_and_time(following)[0] >= last:
-                    following = b""
+                following = _show_uids(found, response.uid_ranges)
             else:
                 following = _show(found, show, response.messages)
         if following:
@@ -168,10 +163,6 @@ async def _by_text(texts: _Texts, found: search.Found, page_size: int, call: Cal
             positions.append(position)
         last = position
     return search.Found(messages, positions, found.examined, found.following)
-
-
-def _of(shown: dict[int, message_pb2.Message]) -> _Show:
-    return lambda record: shown[record.message]
 
 
 def compiled(
@@ -219,17 +210,27 @@ def _mailbox_of(view: View, account_id: str, asked: pb.MessageFilter | None) -> 
     return 0
 
 
-def _span(request: pb.SearchMessagesRequest) -> tuple[int, int]:
-    """Of a search for UIDs: the first and last that can match, as the filter plainly says."""
-    for each in request.filter.all_of.filters if request.uids_only else ():
-        if each.uid_set.mailbox_id == request.mailbox_id and each.uid_set.ranges:
-            return each.uid_set.ranges[0], each.uid_set.ranges[-1]
-    return 1, validate.UINT32_MAX
+def _uids_of(request: pb.SearchMessagesRequest) -> list[tuple[int, int]]:
+    """The ranges that every match is in, where the filter says so in plain sight."""
+    for each in (request.filter, *request.filter.all_of.filters):
+        numbers = each.uid_set.ranges
+        if numbers and each.uid_set.mailbox_id == request.mailbox_id:
+            if len(numbers) > 2 * RANGES_MAX:
+                return [(numbers[0], numbers[-1])]
+            return list(zip(numbers[::2], numbers[1::2], strict=True))
+    return []
 
 
 def _looks_into_bodies(asked: pb.MessageFilter) -> bool:
     below = (*asked.all_of.filters, *asked.any_of.filters, *asked.none_of.filters)
     return asked.HasField("text") or any(map(_looks_into_bodies, below))
+
+
+def _show_uids(found: search.Found, into: MutableSequence[int]) -> bytes:
+    """As _show."""
+    uids = [search_walks.uid_and_time(each)[0] for each in found.positions]
+    into.extend(chain.from_iterable(changes_mailbox.ranges(uids, ())))
+    return found.following
 
 
 def _show(

@@ -10,7 +10,7 @@ from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import Call
 from mailraft.node.services.mime import parts as mime
 from mailraft.node.services.mime.chunked_bytes import ChunkedBytes
-from mailraft.node.services.reading import blob_source
+from mailraft.node.services.reading import blob_source, line_ends
 from mailraft.node.services.writing.content import INLINE_MAX_BYTES
 from mailraft.v1 import blob_pb2 as pb
 from mailraft.wire import errors, tokens
@@ -51,10 +51,10 @@ class Structures:
         if row.parts:  # one at a time: it reads the bytes again for each level within
             async with self._large:
                 return await self._of_parts(at, row, call)
-        raw = await blob_source.opened(at.replica, row, call)
+        raw = ChunkedBytes.of(await blob_source.opened(at.replica, row, call))
         if row.size_bytes <= INLINE_MAX_BYTES:
-            return _serialized(mime.parse(raw))
-        return _serialized(await asyncio.to_thread(mime.parse, raw))
+            return _serialized(raw)
+        return await asyncio.to_thread(_serialized, raw)
 
     async def _of_parts(self, at: read_levels.Reading, row: queries.BodyRow, call: Call) -> bytes:
         """In a thread, that has a part or two in memory. The store is read in the loop's."""
@@ -77,13 +77,15 @@ class Structures:
 
         pieces = ChunkedBytes([part.size_bytes for part in row.parts], opened)
         try:
-            return _serialized(await asyncio.to_thread(mime.parse_chunked, pieces))
+            return await asyncio.to_thread(_serialized, pieces)
         finally:
             wanted = False
 
 
-def _serialized(structure: mime.Structure) -> bytes:
+def _serialized(raw: ChunkedBytes) -> bytes:
+    structure = mime.parse_chunked(raw)
     response = pb.GetStructureResponse(root=structure.root, truncated=structure.truncated)
+    response.crlf_places.extend(line_ends.crlf_places(raw, structure.root))
     return response.SerializeToString()
 
 

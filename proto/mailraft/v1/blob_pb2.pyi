@@ -389,6 +389,7 @@ class GetStructureResponse(_message.Message):
     BLOB_ID_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
+    CRLF_PLACES_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     blob_id: _builtins.str
     truncated: _builtins.bool
@@ -399,6 +400,13 @@ class GetStructureResponse(_message.Message):
     def root(self) -> Global___BodyPart:
         """The message itself: its header is the message's header."""
 
+    @_builtins.property
+    def crlf_places(self) -> _containers.RepeatedCompositeFieldContainer[Global___CrlfPlace]:
+        """For front ends that send each bare LF as CRLF (IMAP, POP3); empty if the
+        message has none. Rising: where each header and body begins and ends, and a
+        place at least every 64 KiB. The last is the end of the message.
+        """
+
     def __init__(
         self,
         *,
@@ -407,14 +415,39 @@ class GetStructureResponse(_message.Message):
         blob_id: _builtins.str = ...,
         root: Global___BodyPart | None = ...,
         truncated: _builtins.bool = ...,
+        crlf_places: _abc.Iterable[Global___CrlfPlace] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["root", b"root", "served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "root", b"root", "served", b"served", "state", b"state", "truncated", b"truncated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "crlf_places", b"crlf_places", "root", b"root", "served", b"served", "state", b"state", "truncated", b"truncated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetStructureResponse: _TypeAlias = GetStructureResponse  # noqa: Y015
+
+@_typing.final
+class CrlfPlace(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_BYTES_FIELD_NUMBER: _builtins.int
+    CRLF_OFFSET_BYTES_FIELD_NUMBER: _builtins.int
+    offset_bytes: _builtins.int
+    """In the stored bytes."""
+    crlf_offset_bytes: _builtins.int
+    """offset_bytes, and one more for each bare LF before it."""
+    def __init__(
+        self,
+        *,
+        offset_bytes: _builtins.int = ...,
+        crlf_offset_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["crlf_offset_bytes", b"crlf_offset_bytes", "offset_bytes", b"offset_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CrlfPlace: _TypeAlias = CrlfPlace  # noqa: Y015
 
 @_typing.final
 class BodyPart(_message.Message):

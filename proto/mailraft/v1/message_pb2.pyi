@@ -35,8 +35,9 @@ class _MessageViewEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MessageVi
     MESSAGE_VIEW_FULL: _MessageView.ValueType  # 3
     """All of derived."""
     MESSAGE_VIEW_HEADER: _MessageView.ValueType  # 4
-    """BASIC and header. It is read from the bytes (BLOB_CORRUPT), so in GetMessage
-    and BatchGetMessages only, whose pages then have at most 250 messages.
+    """BASIC, header and crlf_size_bytes. They are read from the bytes
+    (BLOB_CORRUPT), so in GetMessage and BatchGetMessages only, whose pages then
+    have at most 250 messages.
     """
 
 class MessageView(_MessageView, metaclass=_MessageViewEnumTypeWrapper):
@@ -53,8 +54,9 @@ MESSAGE_VIEW_ENVELOPE: MessageView.ValueType  # 2
 MESSAGE_VIEW_FULL: MessageView.ValueType  # 3
 """All of derived."""
 MESSAGE_VIEW_HEADER: MessageView.ValueType  # 4
-"""BASIC and header. It is read from the bytes (BLOB_CORRUPT), so in GetMessage
-and BatchGetMessages only, whose pages then have at most 250 messages.
+"""BASIC, header and crlf_size_bytes. They are read from the bytes
+(BLOB_CORRUPT), so in GetMessage and BatchGetMessages only, whose pages then
+have at most 250 messages.
 """
 Global___MessageView: _TypeAlias = MessageView  # noqa: Y015
 
@@ -103,6 +105,7 @@ class Message(_message.Message):
     MEMBERSHIPS_FIELD_NUMBER: _builtins.int
     DERIVED_FIELD_NUMBER: _builtins.int
     HEADER_FIELD_NUMBER: _builtins.int
+    CRLF_SIZE_BYTES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Given at delivery, never reused, unchanged by moves (OBJECTID, RFC 8474:
     EMAILID; JMAP Email id).
@@ -110,7 +113,7 @@ class Message(_message.Message):
     blob_id: _builtins.str
     """Names the bytes, for BlobService."""
     size_bytes: _builtins.int
-    """Of the uncompressed bytes (RFC822.SIZE)."""
+    """Of the uncompressed bytes, as they were given."""
     thread_id: _builtins.str
     """Set at delivery from Message-ID, In-Reply-To and References (RFC 8621 section
     3), never changes.
@@ -126,6 +129,11 @@ class Message(_message.Message):
     """View HEADER. The first bytes of the message, up to and with the first empty
     line; all of them if it has none. Empty if that is more than 64 KiB, or if the
     message was expunged while this was read: ask BlobService.
+    """
+    crlf_size_bytes: _builtins.int
+    """View HEADER. size_bytes once each bare LF is a CRLF (RFC822.SIZE). 0 if the
+    message was uploaded in several parts, or expunged while this was read: ask
+    GetStructure.
     """
     @_builtins.property
     def keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -159,10 +167,11 @@ class Message(_message.Message):
         memberships: _abc.Iterable[Global___Membership] | None = ...,
         derived: Global___Derived | None = ...,
         header: _builtins.bytes = ...,
+        crlf_size_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["derived", b"derived"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "created_modseq", b"created_modseq", "derived", b"derived", "header", b"header", "id", b"id", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "modseq", b"modseq", "size_bytes", b"size_bytes", "thread_id", b"thread_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "created_modseq", b"created_modseq", "crlf_size_bytes", b"crlf_size_bytes", "derived", b"derived", "header", b"header", "id", b"id", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "modseq", b"modseq", "size_bytes", b"size_bytes", "thread_id", b"thread_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

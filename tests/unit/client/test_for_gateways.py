@@ -12,7 +12,8 @@ import pytest
 from imap_gateway import one_node
 from mailraft.client import AsyncClient, Client, MessageView, WatchList, calls, errors
 from mailraft.client.watching import Watching
-from mailraft.node.mailstore.queries import queries, search
+from mailraft.node.mailstore.queries import queries, search, uid_gaps
+from mailraft.node.services import steps
 from mailraft.node.services.reading import headers
 from mailraft.node.services.reading import search as searches
 from mailraft.v1 import change_pb2, common_pb2
@@ -97,12 +98,14 @@ def test_uids_from_a_node_that_answers_messages() -> None:
 
 async def test_uids_of_a_large_mailbox(mail: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """From its gaps while those are few, and by a walk after that."""
-    monkeypatch.setattr(queries, "UIDS_MAX", 5)
+    monkeypatch.setattr(queries, "UIDS_MAX", 2)
+    monkeypatch.setattr(steps, "STEP_S", 0)
     with monkeypatch.context() as without_a_walk:
         without_a_walk.delattr(queries, "uid_ranges")
         assert await mail.list_uids("alice") == [(1, 20)]
         await mail.expunge_messages("alice", await uid_set(mail, 1, 1, 5, 6, 8, 8, 20, 20))
         assert await mail.list_uids("alice") == [(2, 4), (7, 7), (9, 19)]
+    monkeypatch.setattr(uid_gaps, "GAPS_MAX", 3)
     await mail.expunge_messages("alice", await uid_set(mail, 10, 10))
     assert await mail.list_uids("alice") == [(2, 4), (7, 7), (9, 9), (11, 19)]
 
