@@ -17,7 +17,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.addresses import Addresses
 from mailraft.gateway.imap.server import ImapServer
-from mailraft.gateway.imap.settings import ImapSettings
+from mailraft.gateway.imap.settings import CACHE_BYTES, ImapSettings
 from mailraft.gateway.lmtp import Lmtp
 from mailraft.gateway.logins import Attempt, Logins
 from mailraft.gateway.metrics import GatewayMetrics
@@ -55,6 +55,7 @@ class GatewayOptions:
     imaps: str = ""  # with TLS from the first byte
     tls: ServerTls | None = None
     plain_login: bool = False  # passwords may come without TLS
+    imap_cache_bytes: int = CACHE_BYTES
     postfix_maps: str = ""
     postfix_sasl: str = ""
     imap_connections_max: int = 10_000  # one watch takes as many accounts
@@ -85,7 +86,8 @@ class Gateway:
         addresses = Addresses(self._mail, options.domains)
         logins = Logins(self._mail, addresses, self._record)
         tls = options.tls.context if options.tls is not None else None
-        imap = ImapServer(self._mail, logins, ImapSettings(tls, options.plain_login), self._metrics)
+        settings = ImapSettings(tls, options.plain_login, cache_bytes=options.imap_cache_bytes)
+        imap = ImapServer(self._mail, logins, settings, self._metrics)
         self._imap = imap
         if options.imaps and tls is not None:
             opened["imaps"] = await self._listen("imaps", options.imaps, imap.serve, tls)

@@ -41,6 +41,7 @@ class GatewayProcess:
             imaps=settings.imaps_address,
             tls=tls_of(settings),
             plain_login=settings.plain_login,
+            imap_cache_bytes=settings.imap_cache_bytes,
             name=settings.name,
             domains=settings.domains,
             lmtp=settings.lmtp_address,

@@ -197,6 +197,9 @@ class GatewaySettings(ProcessSettings):
     too."""
     imaps_address: Door = ""
     """The same with TLS from the first byte."""
+    imap_cache_bytes: int = Field(default=128 * MIB, ge=0)
+    """Memory for flags, envelopes and the like of mailboxes that were read lately. One mailbox may
+    take half of it."""
     tls_certificate: Path | None = None
     """What mail programs see: the certificate of this host, with those above it. It is read again
     when it was replaced."""

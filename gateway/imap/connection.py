@@ -244,7 +244,7 @@ class Connection:
             raise BadError("Log in first")
         began_s = time.monotonic()
         if self.selected is not None:
-            self.selected.up_to_date = False
+            self.selected.known = None
         text = await self.shared.handlers[type(command)](self, command)
         if self.selected is not None and not isinstance(command, _READS):
             try:

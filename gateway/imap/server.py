@@ -28,8 +28,9 @@ class ImapServer:
         metrics: GatewayMetrics | None = None,
     ) -> None:
         metrics = metrics or GatewayMetrics()
+        indexes = Indexes(settings.cache_bytes)
         self._shared = Shared(
-            mail, logins, settings, metrics, Watching(mail), Recent(), Indexes(mail), HANDLERS
+            mail, logins, settings, metrics, Watching(mail), Recent(), indexes, HANDLERS
         )
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

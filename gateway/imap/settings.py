@@ -14,6 +14,7 @@ APPENDED_MAX_BYTES = 2 * limits.UPLOAD_MAX_BYTES  # of all messages of one APPEN
 APPENDED_MAX = 256
 ERRORS_MAX = 20  # in a row, then the connection ends
 LOGINS_MAX = 5  # that fail, likewise
+CACHE_BYTES = 128 * 1024 * 1024  # of the indexes of all mailboxes
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,3 +29,4 @@ class ImapSettings:
     idle_timeout_s: float = 1800.0
     write_timeout_s: float = 120.0
     message_max_bytes: int = limits.UPLOAD_MAX_BYTES
+    cache_bytes: int = CACHE_BYTES

@@ -12,6 +12,7 @@ from mailraft.gateway.imap.mailbox import flags, folders, uids
 from mailraft.gateway.imap.message.binary import without_nul
 from mailraft.gateway.imap.once import once
 from mailraft.gateway.imap.settings import APPENDED_MAX, APPENDED_MAX_BYTES
+from mailraft.v1 import change_pb2
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
@@ -49,8 +50,18 @@ async def _append(connection: Connection, command: c.Append) -> str:
         made = await once(mail.append, account, messages, target)
     except errors.MailboxNotFoundError:
         raise NoError("There is no such mailbox", "TRYCREATE") from None
-    numbers = uids.of(membership.uid for each in made for membership in each.memberships)
-    return f"[APPENDUID {made[0].memberships[0].uid_validity} {uids.written(numbers)}] Appended"
+    places = [each.memberships[0] for each in made]
+    selected = connection.selected
+    if selected and selected.key == (account, places[0].mailbox_id, places[0].uid_validity):
+        changes = [
+            change_pb2.MailboxChange(
+                uid=at.uid, modseq=at.modseq, keywords=sorted(each.keywords), deleted=at.deleted
+            )
+            for at, each in zip(places, messages, strict=True)
+        ]
+        selected.made(changes)
+    numbers = uids.of(each.uid for each in places)
+    return f"[APPENDUID {places[0].uid_validity} {uids.written(numbers)}] Appended"
 
 
 async def _replace(connection: Connection, command: c.Replace) -> str:
@@ -60,6 +71,7 @@ async def _replace(connection: Connection, command: c.Replace) -> str:
     if uids.count(ranges) != 1:
         raise BadError("One message can be replaced")
     connection.out.untagged("OK ", await _append(connection, command.by))
+    selected.known = None  # there will be more news
     [uid_set] = selected.uid_sets(ranges)
     await once(connection.mail.expunge_messages, connection.account, uid_set)
     return "Replaced"

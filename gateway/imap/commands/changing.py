@@ -11,7 +11,7 @@ from mailraft.gateway.imap.grammar.search import Key
 from mailraft.gateway.imap.mailbox import flags, folders, uids
 from mailraft.gateway.imap.once import once
 from mailraft.gateway.imap.search.matching import matching
-from mailraft.v1 import common_pb2, message_service_pb2
+from mailraft.v1 import change_pb2, common_pb2, message_service_pb2
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
@@ -25,20 +25,23 @@ async def _store(connection: Connection, command: c.Store) -> str:
         connection.enable_condstore()
     modified: uids.Ranges = []
     by_uid = command.numbers.by_uid
-    for uid_set in selected.uid_sets(selected.find(command.numbers)):
-        if command.unchanged_since is not None or not command.silent:
+    uid_sets = selected.uid_sets(selected.find(command.numbers))
+    for uid_set in uid_sets:
+        if command.unchanged_since is not None:
             reply = await _modify(connection, command, uid_set, command.unchanged_since)
             modified += uids.paired(reply.modified_ranges)
             await _tell(connection, reply, command.silent, by_uid)
             continue
         # The client knows what it does to flags, but not what another did to them meanwhile.
         reply = await _modify(connection, command, uid_set, selected.modseq)
-        await _tell(connection, reply, True, by_uid)
+        await _tell(connection, reply, command.silent, by_uid)
         if reply.modified_ranges:
             uid_set.ClearField("ranges")
             uid_set.ranges.extend(reply.modified_ranges)
             reply = await _modify(connection, command, uid_set, None)
             await _tell(connection, reply, False, by_uid)
+        elif len(uid_sets) == 1:  # by the condition, each newer MODSEQ is of this change
+            selected.made([_change(it) for it in reply.changed if it.modseq > selected.modseq])
     if modified:
         numbers = uids.joined(modified)
         if not command.numbers.by_uid:
@@ -84,8 +87,12 @@ async def _tell(
         elif "CONDSTORE" in connection.enabled:
             connection.out.untagged(f"{number} FETCH (UID {change.uid} MODSEQ ({change.modseq}))")
         await connection.out.room()
-    if reply.changed:
-        selected.changed_alone(reply.changed[-1].modseq)
+
+
+def _change(it: message_service_pb2.KeywordChange) -> change_pb2.MailboxChange:
+    return change_pb2.MailboxChange(
+        uid=it.uid, modseq=it.modseq, keywords=it.keywords, deleted=it.deleted
+    )
 
 
 async def _expunge(connection: Connection, command: c.Expunge) -> str:

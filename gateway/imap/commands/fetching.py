@@ -2,62 +2,34 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from mailraft.client import MessageView, errors
+from mailraft.client import errors
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import FetchItem
-from mailraft.gateway.imap.grammar.output import NIL, string
-from mailraft.gateway.imap.mailbox import flags, uids
+from mailraft.gateway.imap.grammar.output import NIL
+from mailraft.gateway.imap.mailbox import flags, tables, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
+from mailraft.gateway.imap.message import values
 from mailraft.gateway.imap.message.binary import decoded
-from mailraft.gateway.imap.message.content import WHOLE_BYTES, Content, chosen_fields, find_part
-from mailraft.gateway.imap.message.envelope import envelope
-from mailraft.gateway.imap.message.structure import body_structure
+from mailraft.gateway.imap.message.content import (
+    AT_ONCE,
+    WHOLE_BYTES,
+    Content,
+    chosen_fields,
+    find_part,
+    of_each,
+)
 from mailraft.gateway.imap.once import once
 from mailraft.v1 import message_pb2
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
 
-_AT_ONCE = 32  # messages whose bytes are read at the same time
 _AT_ONCE_BYTES = 4 * 1024 * 1024
-_FIRST_S, _LAST_S = -62_135_596_800, 253_402_300_799  # years have four digits
-_MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
-
-
-def _date_time(time_ms: int) -> str:
-    """In quotes, in UTC."""
-    time = datetime.fromtimestamp(min(max(time_ms // 1000, _FIRST_S), _LAST_S), UTC)
-    return f'"{time.day:02}-{_MONTHS[time.month - 1]}-{time.year:04} {time:%H:%M:%S} +0000"'
-
-
-_Said = Callable[[Selected, message_pb2.Message, message_pb2.Membership], str]
-
-
-def _flags(
-    selected: Selected, message: message_pb2.Message, membership: message_pb2.Membership
-) -> str:
-    told = selected.flags_of(membership.uid, message.keywords[:], membership.deleted)
-    return f"({' '.join(told)})"
-
-
-# What a message's own record says.
-_RECORD: dict[str, _Said] = {
-    "UID": lambda _, __, membership: str(membership.uid),
-    "FLAGS": _flags,
-    "INTERNALDATE": lambda _, message, __: _date_time(message.internal_time_ms),
-    "RFC822.SIZE": lambda _, message, __: str(message.size_bytes),
-    "MODSEQ": lambda _, __, membership: f"({membership.modseq})",
-    "EMAILID": lambda _, message, __: f"({message.id})",
-    "THREADID": lambda _, message, __: f"({message.thread_id})" if message.thread_id else "NIL",
-    "SAVEDATE": lambda _, __, membership: _date_time(membership.saved_time_ms),
-    "PREVIEW": lambda _, message, __: string(message.derived.preview.encode()).decode(),
-}
 
 
 async def _fetch(connection: Connection, command: c.Fetch) -> str:
@@ -92,24 +64,46 @@ async def tell_messages(
     connection: Connection, ranges: uids.Ranges, items: Sequence[FetchItem], seen: bool
 ) -> int:
     """How many of them were there. seen: they get that flag."""
-    told = 0
-    async for messages in connection.mailbox().pages(connection.mail, ranges, _view(items)):
+    selected, told = connection.mailbox(), 0
+    names = [each.name for each in items]
+    sections = [each.section for each in items if each.section is not None]
+    if not sections:
+        async for table in tables.read(connection.mail, selected, ranges, set(names) - {"UID"}):
+            _tell_table(connection, table, names)
+            await connection.out.room()
+            told += len(table.uids)
+        return told
+    header = any(not each.path and each.text.startswith("HEADER") for each in sections)
+    view = values.view_for(names, header=header)
+    items = sorted(items, key=lambda each: each.section is not None)  # literals last
+    async for messages in selected.pages(connection.mail, ranges, view):
         changed = await _mark_seen(connection, messages) if seen else set()
         await _tell(connection, messages, items, changed)
         told += len(messages)
     return told
 
 
-def _view(items: Sequence[FetchItem]) -> MessageView:
-    if any(each.name == "PREVIEW" for each in items):
-        return MessageView.FULL
-    return MessageView.HEADER if any(map(_of_header, items)) else MessageView.BASIC
+def _tell_table(connection: Connection, table: tables.Table, names: Sequence[str]) -> None:
+    columns: dict[str, Sequence[bytes | int]] = {"UID": table.uids, **table.columns}
+    if "FLAGS" in columns:
+        columns["FLAGS"] = _flags(connection, table.uids, table.columns["FLAGS"])
+    items = " ".join("UID %d" if name == "UID" else f"{name} %b" for name in names)
+    line = f"* %d FETCH ({items})\r\n".encode()
+    numbers = connection.mailbox().map.each_number(table.uids)
+    rows = zip(numbers, *(columns[name] for name in names), strict=True)
+    connection.out.raw(b"".join([line % row for row in rows]))
 
 
-def _of_header(item: FetchItem) -> bool:
-    if item.section is None:
-        return item.name == "ENVELOPE"
-    return not item.section.path and item.section.text.startswith("HEADER")
+def _flags(connection: Connection, rising: list[int], listed: list[bytes]) -> list[bytes]:
+    """Flags of messages as this client has them. It is told of new keywords first."""
+    told = {each: flags.read(each) for each in set(listed)}
+    connection.tell_keywords(flag for each in told.values() for flag in each)
+    recent = uids.common(connection.mailbox().recent, [(rising[0], rising[-1])] if rising else [])
+    with_recent = {each: f"({' '.join([*told[each], flags.RECENT])})".encode() for each in told}
+    for first, last in recent:
+        span = slice(bisect_left(rising, first), bisect_right(rising, last))
+        listed[span] = [with_recent[each] for each in listed[span]]
+    return listed
 
 
 async def _mark_seen(connection: Connection, messages: Sequence[message_pb2.Message]) -> set[int]:
@@ -139,13 +133,7 @@ async def _tell(
     changed: set[int],
 ) -> None:
     selected, out = connection.mailbox(), connection.out
-    names = [each.name for each in items if each.name in _RECORD]
-    if len(names) == len(items):
-        for message in messages:
-            _tell_record(connection, selected, message, names, changed)
-            out.raw(b")\r\n")
-            await out.room()
-        return
+    names = [each.name for each in items if each.name in values.OF_RECORD]
     # What is decoded is held whole.
     held_bytes = WHOLE_BYTES
     if any(each.name.startswith("BINARY") for each in items):
@@ -154,21 +142,15 @@ async def _tell(
     while at < len(messages):
         batch: list[message_pb2.Message] = []
         size = 0
-        while at < len(messages) and len(batch) < _AT_ONCE and size < _AT_ONCE_BYTES:
+        while at < len(messages) and len(batch) < AT_ONCE and size < _AT_ONCE_BYTES:
             batch.append(messages[at])
             size += min(messages[at].size_bytes, held_bytes) * (len(items) - len(names))
             at += 1
-        contents = [Content(connection.mail, connection.account, each) for each in batch]
-        ready = await asyncio.gather(
-            *(_prepared(content, items) for content in contents), return_exceptions=True
-        )
-        for message, content, values in zip(batch, contents, ready, strict=True):
-            if isinstance(values, errors.MessageNotFoundError):
-                continue  # it went just now
-            if isinstance(values, BaseException):
-                raise values
-            begun = _tell_record(connection, selected, message, names, changed)
-            await _tell_content(connection, content, items, values, begun)
+        for content, ready in await of_each(
+            connection.mail, connection.account, batch, lambda each: _prepared(each, items)
+        ):
+            begun = _tell_record(connection, selected, content.message, names, changed)
+            await _tell_content(connection, content, items, ready, begun)
             out.raw(b")\r\n")
             await out.room()
 
@@ -182,14 +164,14 @@ def _tell_record(
 ) -> bool:
     """Begins the answer for a message, with what its record has. Whether it has anything."""
     membership = selected.membership(message)
-    if keywords := message.keywords[:]:
-        connection.tell_keywords(flags.told(keywords))
     if membership.uid in changed:
         more = ["UID", "FLAGS", "MODSEQ"] if "CONDSTORE" in connection.enabled else ["FLAGS"]
         names = list(dict.fromkeys([*names, *more]))
-    told = " ".join([f"{name} {_RECORD[name](selected, message, membership)}" for name in names])
-    number = selected.map.number(membership.uid)
-    connection.out.raw(f"* {number} FETCH ({told}".encode())
+    found = {name: values.OF_RECORD[name](message, membership) for name in names}
+    if "FLAGS" in found:
+        [found["FLAGS"]] = _flags(connection, [membership.uid], [found["FLAGS"]])
+    told = b" ".join([b"%b %b" % (name.encode(), value) for name, value in found.items()])
+    connection.out.raw(b"* %d FETCH (%b" % (selected.map.number(membership.uid), told))
     return bool(told)
 
 
@@ -199,10 +181,8 @@ async def _prepared(content: Content, items: Sequence[FetchItem]) -> dict[str, b
     for item in items:
         if item.name.startswith("BINARY"):
             found[item.label] = await _binary(content, item)
-        elif item.name == "ENVELOPE":
-            found[item.label] = envelope(await content.header())
-        elif item.name in ("BODY", "BODYSTRUCTURE"):
-            found[item.label] = await body_structure(content, item.name == "BODYSTRUCTURE")
+        elif item.name in values.OF_CONTENT:
+            found[item.label] = await values.OF_CONTENT[item.name](content)
         elif item.section is not None:
             place = await content.place(item.section)
             if place is None:
@@ -227,12 +207,14 @@ async def _binary(content: Content, item: FetchItem) -> bytes:
     place = await content.place(item.section)
     if place is None:
         return b"0" if item.name == "BINARY.SIZE[]" else NIL
-    data = await content.read(*place)
-    if item.section.path:
-        part = find_part(await content.structure(), item.section.path)
-        assert part is not None, "it has a place"
-        if part.type != "multipart":
-            data = decoded(part.encoding, data)
+    path = item.section.path
+    part = find_part(await content.structure(), path) if path else None
+    if part is None or part.type == "multipart":
+        data = await content.read(*place)
+    elif part.encoding == "binary" and part.type not in ("text", "message"):
+        data = await content.as_stored(part)
+    else:
+        data = decoded(part.encoding, await content.read(*place))
     if item.name == "BINARY.SIZE[]":
         return b"%d" % len(data)
     start, count = _cut(item, 0, len(data))
@@ -255,18 +237,18 @@ async def _tell_content(
     connection: Connection,
     content: Content,
     items: Sequence[FetchItem],
-    values: dict[str, bytes],
+    ready: dict[str, bytes],
     begun: bool,
 ) -> None:
     out = connection.out
     space = b" " if begun else b""
     for item in items:
-        if item.name in _RECORD:
+        if item.name in values.OF_RECORD:
             continue
         out.raw(space + item.label.encode() + b" ")
         space = b" "
-        if item.label in values:
-            out.raw(values[item.label])
+        if item.label in ready:
+            out.raw(ready[item.label])
             continue
         assert item.section is not None, "only bytes are large"
         place = await content.place(item.section)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.search import Key
-from mailraft.gateway.imap.mailbox import uids
+from mailraft.gateway.imap.mailbox import tables, uids
 from mailraft.gateway.imap.search import records, threads
 from mailraft.gateway.imap.search.matching import matching
 from mailraft.gateway.imap.search.records import Record
@@ -58,7 +58,6 @@ async def _search(connection: Connection, command: c.Search) -> str:
 _SORT_BY: dict[str, Callable[[Record], Any]] = {
     "ARRIVAL": lambda each: each.arrival,
     "DATE": lambda each: each.sent,
-    "SIZE": lambda each: each.size,
     "SUBJECT": lambda each: each.subject,
     "FROM": lambda each: each.people[0],
     "TO": lambda each: each.people[1],
@@ -71,8 +70,12 @@ _SORT_BY: dict[str, Callable[[Record], Any]] = {
 async def _sort(connection: Connection, command: c.Search, found: uids.Ranges) -> str:
     selected = connection.mailbox()
     messages = await records.read(connection.mail, selected, found)
+    by = dict(_SORT_BY)
+    if {"SIZE", "-SIZE"} & set(command.sort):
+        sizes = await tables.sizes(connection.mail, selected, found)
+        by["SIZE"] = lambda each: sizes.get(each.uid, 0)
     for key in reversed(command.sort):
-        messages.sort(key=_SORT_BY[key.removeprefix("-")], reverse=key.startswith("-"))
+        messages.sort(key=by[key.removeprefix("-")], reverse=key.startswith("-"))
     numbers = [each.uid if command.by_uid else selected.map.number(each.uid) for each in messages]
     returned = command.returned
     if returned is None:

@@ -10,7 +10,7 @@ from mailraft.gateway.imap.commands.changing import expunge_deleted
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
-from mailraft.gateway.imap.mailbox import folders, uids
+from mailraft.gateway.imap.mailbox import folders, opening, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
 
 if TYPE_CHECKING:
@@ -28,9 +28,10 @@ async def _select(connection: Connection, command: c.Select) -> str:
     if command.condstore:
         connection.enabled.add("CONDSTORE")
     mailbox = await folders.find(mail, account, command.mailbox)
-    index = await connection.shared.indexes.of(account, mailbox)
-    selected = Selected(account, mailbox, command.read_only)
-    selected.map = uids.UidMap(index.ranges)
+    index = connection.shared.indexes.of(account, mailbox)
+    selected = Selected(account, mailbox, index, command.read_only)
+    ranges, first_unseen = await opening.read(mail, selected, mailbox)
+    selected.map = uids.UidMap(ranges)
     selected.met_keywords = connection.shared.keywords.setdefault(selected.key, set())
     selected.meet(selected.keywords)
     selected.keywords |= selected.met_keywords
@@ -42,7 +43,7 @@ async def _select(connection: Connection, command: c.Select) -> str:
         # Where nobody was before, nothing is recent.
         first = connection.recent.first(selected.key, selected.uid_next)
         connection.tell_recent([(first, selected.uid_next)])
-        if number := selected.map.number(index.first_unseen):
+        if number := selected.map.number(first_unseen):
             out.untagged(f"OK [UNSEEN {number}] The first that is not seen")
     connection.tell_all_flags()
     out.untagged(f"OK [UIDVALIDITY {selected.uid_validity}] UIDs are valid")

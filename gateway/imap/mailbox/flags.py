@@ -2,7 +2,8 @@ r"""Flags of IMAP and keywords of the store: \Seen is $seen (RFC 8621 section 4.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import functools
+from collections.abc import Iterable, Sequence
 
 from mailraft.gateway.imap.errors import NoError
 
@@ -30,6 +31,21 @@ def told(keywords: Iterable[str], deleted: bool = False) -> list[str]:
     """What a client is told."""
     found = [SYSTEM.get(each) or _SPELLED.get(each, each) for each in keywords]
     return [*found, DELETED] if deleted else found
+
+
+def written(keywords: Sequence[str], deleted: bool) -> bytes:
+    """The same as a list of IMAP."""
+    return _written(deleted, *keywords[:])
+
+
+@functools.lru_cache(maxsize=256)  # most messages have the same few
+def _written(deleted: bool, *keywords: str) -> bytes:
+    return f"({' '.join(told(keywords, deleted))})".encode()
+
+
+def read(listed: bytes) -> list[str]:
+    """The flags in what was `written`."""
+    return listed[1:-1].decode().split()
 
 
 def own(told: Iterable[str]) -> set[str]:

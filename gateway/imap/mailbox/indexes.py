@@ -1,96 +1,152 @@
-"""Which UIDs a mailbox has when it is opened, at the cost of what changed since the last time."""
+"""What a gateway remembers of mailboxes: their UIDs, and small values of their messages.
+
+It is a cache. Each command first learns the mailbox's MODSEQ from a majority of nodes, and uses an
+index only once that has taken in all changes up to there.
+"""
 
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Final
+from weakref import WeakValueDictionary
 
-from mailraft.client import AsyncClient, errors
+from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway.imap.mailbox import flags, uids
-from mailraft.v1 import mailbox_pb2, search_pb2
+from mailraft.v1 import change_pb2, mailbox_pb2
 from mailraft.wire import limits
 
-RANGES_MAX: Final = 500_000  # of all mailboxes: about 60 MB
-_ENTRY_RANGES: Final = 5  # what a mailbox takes beside its ranges
+PAGES_MAX: Final = 10  # of changes: an index that is further behind begins anew
+# Of memory, about: for an index, for a range of UIDs, and for a value beside its bytes.
+_INDEX_BYTES, _RANGE_BYTES, _VALUE_BYTES = 2_000, 130, 120
+
+# All other values stay as long as their UID does.
+CHANGING: Final[dict[str, Callable[[change_pb2.MailboxChange], bytes]]] = {
+    "FLAGS": lambda change: flags.written(change.keywords, change.deleted),
+    "MODSEQ": lambda change: b"(%d)" % change.modseq,
+}
 
 
-@dataclass(frozen=True, slots=True)
 class Index:
-    """A mailbox at a MODSEQ, without what went while it was read.
+    """Of one mailbox. Nothing in it is older than `modseq`; anything may be missing (None).
 
-    first_unseen: a UID; 0 if there is none, or none among the first that the store looks at.
+    first_unseen: a UID, 0 if it was looked for in vain.
     """
 
-    modseq: int
-    uid_next: int
-    ranges: uids.Ranges
-    first_unseen: int
+    def __init__(
+        self, account: str, mailbox: mailbox_pb2.Mailbox, used: Callable[[Index], None]
+    ) -> None:
+        self._mailbox, self._used = (account, mailbox.id, mailbox.uid_validity), used
+        self.modseq = mailbox.highest_modseq
+        self.clear()
 
+    def clear(self) -> None:
+        """Forgets everything."""
+        self.ranges: uids.Ranges | None = None
+        self.first_unseen: int | None = None
+        self._columns: dict[str, dict[int, bytes]] = {}
+        self._columns_bytes = 0
 
-_NOTHING = Index(0, 1, [], 0)
+    @property
+    def size_bytes(self) -> int:
+        """Of memory, about."""
+        return _INDEX_BYTES + _RANGE_BYTES * len(self.ranges or ()) + self._columns_bytes
+
+    def column(self, name: str) -> Mapping[int, bytes]:
+        """The values of that name by UID. Good until the next await."""
+        return self._columns.get(name, {})
+
+    def keep(self, columns: Mapping[str, Mapping[int, bytes]], modseq: int) -> None:
+        """modseq: of the index before they were read. They may lack a change that came since."""
+        for name, values in columns.items():
+            if name not in CHANGING or modseq == self.modseq:
+                self._put(name, values)
+        self._used(self)
+
+    def keep_uids(self, ranges: uids.Ranges, first_unseen: int | None, modseq: int) -> None:
+        """Likewise."""
+        if modseq == self.modseq:
+            self.ranges, self.first_unseen = ranges, first_unseen
+            self._used(self)
+
+    async def catch_up(self, mail: AsyncClient, modseq: int) -> None:
+        """To a MODSEQ that the store has told. Costs nothing if any connection was there before."""
+        if self.modseq < modseq and (self._columns or self.ranges is not None):
+            since = self.modseq
+            changes = change_pb2.ListMailboxChangesResponse(new_modseq=since)
+            with suppress(errors.StateTooOldError):
+                for _ in range(PAGES_MAX):
+                    page = await mail.list_mailbox_changes(
+                        *self._mailbox,
+                        changes.new_modseq,
+                        page_size=limits.PAGE_SIZE_MAX,
+                        consistency=Consistency.SESSION,
+                    )
+                    changes.MergeFrom(page)
+                    if not page.more:
+                        self.take_in(since, changes)
+                        break
+        if self.modseq < modseq:
+            self.clear()
+            self.modseq = modseq
+        self._used(self)
+
+    def take_in(self, since: int, changes: change_pb2.ListMailboxChangesResponse) -> None:
+        """All changes behind a MODSEQ, up to the last page. Not if they leave a gap, or are old."""
+        if not since <= self.modseq < changes.new_modseq:
+            return
+        self.modseq = changes.new_modseq
+        changed = {each.uid: each for each in changes.changed}
+        gone = uids.paired(changes.vanished_ranges)
+        for uid in uids.each(gone):
+            changed.pop(uid, None)
+            for column in self._columns.values():
+                self._drop(column, uid)
+        for name, value in CHANGING.items():
+            if name in self._columns:
+                self._put(name, {uid: value(each) for uid, each in changed.items()})
+        if self.ranges is not None:
+            self.ranges = uids.without(uids.added(self.ranges, uids.of(changed)), gone)
+        if first := self.first_unseen:
+            unseen = [uid for uid, each in changed.items() if flags.SEEN not in each.keywords]
+            if first not in changed and not uids.common([(first, first)], gone):
+                unseen.append(first)
+            self.first_unseen = min((uid for uid in unseen if uid <= first), default=None)
+        self._used(self)
+
+    def _put(self, name: str, values: Mapping[int, bytes]) -> None:
+        column = self._columns.setdefault(name, {})
+        for uid in values.keys() & column.keys():
+            self._drop(column, uid)
+        column.update(values)
+        self._columns_bytes += sum(map(len, values.values())) + _VALUE_BYTES * len(values)
+
+    def _drop(self, column: dict[int, bytes], uid: int) -> None:
+        if uid in column:
+            self._columns_bytes -= len(column.pop(uid)) + _VALUE_BYTES
 
 
 class Indexes:
-    """A cache. What it has counts only beside the mailbox as the store tells it now."""
+    """Of all mailboxes. Beyond max_bytes those are emptied that were not used for longest."""
 
-    def __init__(self, mail: AsyncClient) -> None:
-        self._mail = mail
-        self._kept: OrderedDict[tuple[str, str, int, str], Index] = OrderedDict()
-        self._ranges = 0
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes, self._bytes = max_bytes, 0
+        self._all: WeakValueDictionary[tuple[str, str, int, str], Index] = WeakValueDictionary()
+        self._sizes: OrderedDict[Index, int] = OrderedDict()
 
-    async def of(self, account: str, mailbox: mailbox_pb2.Mailbox) -> Index:
-        """mailbox: as it was read just now."""
+    def of(self, account: str, mailbox: mailbox_pb2.Mailbox) -> Index:
+        """The same for all connections."""
         # The etag is another in an account that was restored, or made again.
         key = account, mailbox.id, mailbox.uid_validity, mailbox.etag
-        index = self._kept.get(key, _NOTHING)
-        if index.modseq != mailbox.highest_modseq:
-            before = index if index.modseq < mailbox.highest_modseq else _NOTHING
-            found = await self._uids(account, mailbox, before)
-            ranges = uids.without(found, [(mailbox.uid_next, 2**32)])  # these come as news
-            unseen = await self._first_unseen(account, mailbox, ranges)
-            index = Index(mailbox.highest_modseq, mailbox.uid_next, ranges, unseen)
-        if replaced := self._kept.pop(key, None):
-            self._ranges -= _size(replaced)
-        self._kept[key] = index
-        self._ranges += _size(index)
-        while self._ranges > RANGES_MAX:
-            self._ranges -= _size(self._kept.popitem(last=False)[1])
-        return index
+        return self._all.setdefault(key, Index(account, mailbox, self._used))
 
-    async def _uids(self, account: str, mailbox: mailbox_pb2.Mailbox, before: Index) -> uids.Ranges:
-        given = mailbox.uid_next - before.uid_next
-        if uids.count(before.ranges) + given == mailbox.total_messages:  # so none went
-            new = [(before.uid_next, mailbox.uid_next - 1)] if given else []
-            return uids.joined([*before.ranges, *new])
-        if before.modseq:
-            with suppress(errors.StateTooOldError):
-                page = await self._mail.list_mailbox_changes(
-                    account,
-                    mailbox.id,
-                    mailbox.uid_validity,
-                    before.modseq,
-                    page_size=limits.PAGE_SIZE_MAX,
-                )
-                if not page.more:
-                    new = uids.of(each.uid for each in page.changed)
-                    gone = uids.paired(page.vanished_ranges)
-                    return uids.without(uids.joined([*before.ranges, *new]), gone)
-        return uids.joined(await self._mail.list_uids(account, mailbox.id))
-
-    async def _first_unseen(
-        self, account: str, mailbox: mailbox_pb2.Mailbox, ranges: uids.Ranges
-    ) -> int:
-        if not mailbox.unseen_messages or not ranges:
-            return 0
-        if mailbox.unseen_messages == mailbox.total_messages:
-            return ranges[0][0]
-        unseen = search_pb2.MessageFilter(not_keyword=flags.SEEN)
-        page = await self._mail.list_messages(account, mailbox.id, only=unseen, page_size=1)
-        places = (each for message in page.messages for each in message.memberships)
-        return next((each.uid for each in places if each.mailbox_id == mailbox.id), 0)
-
-
-def _size(index: Index) -> int:
-    return len(index.ranges) + _ENTRY_RANGES
+    def _used(self, index: Index) -> None:
+        if index.size_bytes > self._max_bytes // 2:  # one mailbox shall not push out all others
+            index.clear()
+        self._bytes += index.size_bytes - self._sizes.pop(index, 0)
+        self._sizes[index] = index.size_bytes
+        while self._bytes > self._max_bytes:
+            oldest, size_bytes = self._sizes.popitem(last=False)
+            oldest.clear()
+            self._bytes -= size_bytes

@@ -9,6 +9,7 @@ from mailraft.client import AsyncClient, Consistency, MessageView, errors
 from mailraft.gateway.imap.errors import BadError, ByeError
 from mailraft.gateway.imap.grammar.scanner import STAR, Numbers
 from mailraft.gateway.imap.mailbox import flags, uids
+from mailraft.gateway.imap.mailbox.indexes import Index
 from mailraft.gateway.imap.mailbox.recent import Key
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import limits
@@ -32,9 +33,11 @@ class Selected:
     be told (`gone`).
     """
 
-    def __init__(self, account: str, mailbox: mailbox_pb2.Mailbox, read_only: bool) -> None:
+    def __init__(
+        self, account: str, mailbox: mailbox_pb2.Mailbox, index: Index, read_only: bool
+    ) -> None:
         self.account, self.mailbox_id = account, mailbox.id
-        self.read_only = read_only
+        self.index, self.read_only = index, read_only
         self.uid_validity, self.uid_next = mailbox.uid_validity, mailbox.uid_next
         self.modseq = mailbox.highest_modseq
         self.keywords = flags.own(flags.told(mailbox.keywords_in_use))  # that the client knows
@@ -45,7 +48,8 @@ class Selected:
         self.saved: uids.Ranges = []
         # What this client was told of its own changes: UID to MODSEQ.
         self.told: dict[int, int] = {}
-        self.up_to_date = False  # as of the command that runs
+        # All news, where the command that runs has learnt them from its own change.
+        self.known: change_pb2.ListMailboxChangesResponse | None = None
 
     @property
     def key(self) -> Key:
@@ -64,19 +68,20 @@ class Selected:
         if len(self.met_keywords) < KEYWORDS_MAX:
             self.met_keywords |= flags.own(told)
 
-    def changed_alone(self, modseq: int) -> None:
-        """This client changed messages, and knows how. If no MODSEQ lies between, the answer to
-        its change is proof that there are no news.
+    def made(self, changes: Sequence[change_pb2.MailboxChange]) -> None:
+        """All that this command changed, and certainly nobody else. If no MODSEQ lies between,
+        that is proof that there are no other news.
         """
-        if modseq == self.modseq + 1:
-            self.modseq, self.up_to_date = modseq, True
+        if {each.modseq for each in changes} == {self.modseq + 1}:
+            self.known = change_pb2.ListMailboxChangesResponse(
+                changed=changes, new_modseq=self.modseq + 1, uid_next=changes[-1].uid + 1
+            )
 
     async def news(self, mail: AsyncClient) -> News:
         """Everything that was acknowledged to anybody before this call."""
         news = News()
         try:
-            if not self.up_to_date:
-                await self._read_changes(mail, news)
+            await self._read_changes(mail, news)
         except errors.StateTooOldError:
             # After a restore, or a silence of weeks. A client knows how to begin anew.
             raise ByeError("The mailbox has changed too much: select it again") from None
@@ -86,7 +91,6 @@ class Selected:
             raise ByeError("This account was deleted") from None
         news.own = list(self.told)
         self.told.clear()
-        self.up_to_date = False
         return news
 
     async def _read_changes(self, mail: AsyncClient, news: News) -> None:
@@ -112,7 +116,8 @@ class Selected:
         self, mail: AsyncClient, since: int, level: Consistency
     ) -> AsyncIterator[change_pb2.ListMailboxChangesResponse]:
         while True:
-            page = await mail.list_mailbox_changes(
+            known, self.known = self.known, None
+            page = known or await mail.list_mailbox_changes(
                 self.account,
                 self.mailbox_id,
                 self.uid_validity,
@@ -122,6 +127,7 @@ class Selected:
             )
             yield page
             if not page.more:
+                self.index.take_in(since, page)
                 return
             level, since = Consistency.SESSION, page.new_modseq
 
@@ -175,13 +181,19 @@ class Selected:
         return uids.common(uids.joined(found), self.map.ranges)
 
     async def pages(
-        self, mail: AsyncClient, ranges: uids.Ranges, view: MessageView
+        self,
+        mail: AsyncClient,
+        ranges: uids.Ranges,
+        view: MessageView,
+        level: Consistency = Consistency.SESSION,
     ) -> AsyncIterator[Sequence[message_pb2.Message]]:
         """Those of the messages that are still there, by UID."""
         for uid_set in self.uid_sets(ranges):
             token = ""
             while True:
-                page = await mail.get_messages(self.account, uid_set, view=view, page_token=token)
+                page = await mail.get_messages(
+                    self.account, uid_set, view=view, page_token=token, consistency=level
+                )
                 yield page.messages
                 token = page.next_page_token
                 if not token:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, chain
 from operator import itemgetter
 
 _FIRST, _LAST = itemgetter(0), itemgetter(1)
@@ -28,6 +28,13 @@ def joined(ranges: Iterable[tuple[int, int]]) -> Ranges:
 def of(uids: Iterable[int]) -> Ranges:
     """Single numbers as ranges."""
     return joined((uid, uid) for uid in uids)
+
+
+def added(ranges: Ranges, more: Ranges) -> Ranges:
+    """What is in either; quick where the second has nothing new but at the end."""
+    new = without(more, common(ranges, more))
+    at = bisect_left(ranges, new[0][0] - 1, key=_LAST) if new else len(ranges)
+    return ranges[:at] + joined([*ranges[at:], *new])
 
 
 def common(one: Ranges, other: Ranges) -> Ranges:
@@ -68,8 +75,7 @@ def count(ranges: Ranges) -> int:
 
 def each(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
     """Every number, rising."""
-    for first, last in ranges:
-        yield from range(first, last + 1)
+    return chain.from_iterable(range(first, last + 1) for first, last in ranges)
 
 
 def written(ranges: Iterable[tuple[int, int]]) -> str:
@@ -128,6 +134,14 @@ class UidMap:
         """The sequence numbers of UIDs that are all there."""
         return joined((self.number(first), self.number(last)) for first, last in ranges)
 
+    def each_number(self, rising: Sequence[int]) -> Sequence[int]:
+        """The same one by one."""
+        if rising:
+            span = range(self.number(rising[0]), self.number(rising[-1]) + 1)
+            if len(span) == len(rising):
+                return span
+        return [self.number(uid) for uid in rising]
+
     def uid(self, number: int) -> int:
         """The UID of a sequence number that exists."""
         at = bisect_right(self._before, number - 1) - 1
@@ -140,7 +154,7 @@ class UidMap:
     def add(self, ranges: Ranges) -> None:
         """New messages."""
         if ranges:
-            self._set(joined([*self.ranges, *ranges]))
+            self._set(added(self.ranges, ranges))
 
     def remove(self, ranges: Ranges) -> None:
         """Messages that went."""

@@ -1,5 +1,5 @@
-"""Which messages of a mailbox a search means: the store answers all that it can in one filter, and
-sets of UIDs put together what is left.
+"""Which messages of a mailbox a search means: the index answers or the store, all that it can in
+one filter, and sets of UIDs put together what is left.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ from datetime import UTC, date, datetime
 
 from mailraft.client import AsyncClient, MessageView
 from mailraft.gateway.imap.grammar.search import Key
-from mailraft.gateway.imap.mailbox import flags, uids
+from mailraft.gateway.imap.mailbox import flags, tables, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
+from mailraft.gateway.imap.search import indexed
 from mailraft.v1 import common_pb2, search_pb2
 
 _DAY_MS = 24 * 3600 * 1000
@@ -25,6 +26,7 @@ _TEXTS = {
     "TEXT": search_pb2.TEXT_FIELD_WHOLE,
     "TO": search_pb2.TEXT_FIELD_TO,
 }
+_SIZES = ("LARGER", "SMALLER")
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _WRITTEN_DAY = re.compile(r"(?:\A|[\s,])(\d{1,2})\s+([A-Za-z]{3})[a-z]*\s+(\d{2,4})(?!\d)")
 _RANGES_MAX, _LEVELS_MAX = 500, 12  # that a filter can hold beside its conditions
@@ -33,14 +35,17 @@ _RANGES_MAX, _LEVELS_MAX = 500, 12  # that a filter can hold beside its conditio
 async def matching(
     mail: AsyncClient, selected: Selected, key: Key, within: uids.Ranges | None = None
 ) -> tuple[uids.Ranges, dict[int, int]]:
-    """The UIDs, of messages that the client knows; and their MODSEQs, if it asked by these."""
-    search = _Matching(mail, selected)
+    """The UIDs, of messages that the client knows; and their MODSEQs, if it asked by these.
+
+    Among all of them it is as new as the connection's last news. Within some the store is asked.
+    """
+    search = _Matching(mail, selected, by_index=within is None)
     return await search.find(key, selected.map.ranges if within is None else within), search.modseqs
 
 
 class _Matching:
-    def __init__(self, mail: AsyncClient, selected: Selected) -> None:
-        self._mail, self._selected = mail, selected
+    def __init__(self, mail: AsyncClient, selected: Selected, *, by_index: bool) -> None:
+        self._mail, self._selected, self._by_index = mail, selected, by_index
         self.modseqs: dict[int, int] = {}
 
     async def find(self, key: Key, within: uids.Ranges) -> uids.Ranges:
@@ -52,7 +57,7 @@ class _Matching:
         if key.numbers is not None:
             return uids.common(self._selected.find(key.numbers, any_number=True), within)
         if (only := _filter(key)) is not None:
-            return await self._ask(only, within)
+            return await self._find_filtered(key, only, within)
         if key.name == "AND":
             return await self._find_all(key.keys, within)
         if key.name == "OR":
@@ -61,21 +66,31 @@ class _Matching:
             )
         if key.name == "NOT":
             return uids.without(within, await self.find(key.keys[0], within))
-        by = self._find_changed if key.name == "MODSEQ" else self._find_sent
-        return await by(key, within)
+        by = {"MODSEQ": self._find_changed, **dict.fromkeys(_SIZES, self._find_sized)}
+        return await by.get(key.name, self._find_sent)(key, within)
+
+    async def _find_filtered(
+        self, key: Key, only: search_pb2.MessageFilter, within: uids.Ranges
+    ) -> uids.Ranges:
+        found: uids.Ranges = []
+        if self._by_index and indexed.can_find(key, within):
+            found, within = await indexed.find(self._mail, self._selected, key, within)
+        return uids.added(found, await self._ask(only, within))
 
     async def _find_all(self, keys: Sequence[Key], within: uids.Ranges) -> uids.Ranges:
         """Sets first, which cost nothing; then everything that the store answers, in one call."""
-        asked = [only for key in keys if (only := _filter(key)) is not None]
-        others = [key for key in keys if _filter(key) is None]
+        asked = {key: only for key in keys if (only := _filter(key)) is not None}
+        others = [key for key in keys if key not in asked]
         for key in sorted(others, key=lambda each: each.name != "SET"):
             within = await self.find(key, within)
-        if not asked or not within:
+        if not asked:
             return within
-        only = search_pb2.MessageFilter(all_of=search_pb2.FilterList(filters=asked))
-        return await self._ask(only, within)
+        only = search_pb2.MessageFilter(all_of=search_pb2.FilterList(filters=asked.values()))
+        return await self._find_filtered(Key("AND", tuple(asked)), only, within)
 
     async def _ask(self, only: search_pb2.MessageFilter, within: uids.Ranges) -> uids.Ranges:
+        if not within:
+            return []
         selected = self._selected
         if within != selected.map.ranges:
             span = within if len(within) <= _RANGES_MAX else [(within[0][0], within[-1][1])]
@@ -83,6 +98,17 @@ class _Matching:
             only = search_pb2.MessageFilter(all_of=search_pb2.FilterList(filters=[meant, only]))
         found = await self._mail.search_uids(selected.account, only, selected.mailbox_id)
         return uids.common(list(found), within)
+
+    async def _find_sized(self, key: Key, within: uids.Ranges) -> uids.Ranges:
+        """By RFC822.SIZE, which is the stored size at least, and twice that at most."""
+        least = key.number + (key.name == "LARGER")
+        maybe = await self._ask(search_pb2.MessageFilter(size_min_bytes=least // 2), within)
+        large = await self._ask(search_pb2.MessageFilter(size_min_bytes=least), maybe)
+        sizes = await tables.sizes(self._mail, self._selected, uids.without(maybe, large))
+        large = uids.added(large, uids.of(uid for uid, size in sizes.items() if size >= least))
+        if key.name == "LARGER":
+            return large
+        return uids.without(within, uids.added(large, self._selected.gone))
 
     async def _find_changed(self, key: Key, within: uids.Ranges) -> uids.Ranges:
         _, changed = await self._selected.changes_since(self._mail, max(key.number - 1, 0))
@@ -168,8 +194,6 @@ _FILTERS: dict[str, Callable[[Key], search_pb2.MessageFilter]] = {
     "HEADER": lambda key: search_pb2.MessageFilter(
         header=search_pb2.HeaderMatch(name=key.field, value=key.text)
     ),
-    "LARGER": lambda key: search_pb2.MessageFilter(size_min_bytes=key.number + 1),
-    "SMALLER": lambda key: search_pb2.MessageFilter(size_below_bytes=key.number),
     "OLDER": lambda key: search_pb2.MessageFilter(
         received=search_pb2.TimeRange(below_ms=_ago_ms(key))
     ),

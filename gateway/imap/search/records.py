@@ -22,7 +22,6 @@ class Record:
     uid: int
     arrival: int
     sent: int
-    size: int
     subject: str
     answers: bool
     people: tuple[str, str, str, str, str]
@@ -47,7 +46,6 @@ def _record(message: message_pb2.Message, uid: int) -> Record:
         uid=uid,
         arrival=message.internal_time_ms,
         sent=envelope.sent_time_ms if has_date else message.internal_time_ms,
-        size=message.size_bytes,
         subject=subject.upper(),
         answers=answers,
         people=(

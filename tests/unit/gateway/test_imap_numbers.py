@@ -63,7 +63,7 @@ def test_base_subjects(subject: str, base: str, answers: bool) -> None:
 def message(uid: int, subject: str = "", references: str = "", answers: bool = False) -> Record:
     """One whose id is <uid>, sent in the order of the UIDs."""
     people = ("",) * 5
-    return Record(uid, uid, uid, 1, subject, answers, people, str(uid), tuple(references.split()))
+    return Record(uid, uid, uid, subject, answers, people, str(uid), tuple(references.split()))
 
 
 def threaded(*messages: Record) -> str:

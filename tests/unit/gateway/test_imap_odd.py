@@ -9,6 +9,7 @@ import pytest
 from mailraft.client import LevelNotMetError, errors
 from mailraft.gateway.imap.errors import ByeError, of_store
 from mailraft.gateway.imap.mailbox import uids
+from mailraft.gateway.imap.mailbox.indexes import Indexes
 from mailraft.gateway.imap.mailbox.selected import Selected
 from mailraft.gateway.imap.once import once
 from mailraft.v1 import change_pb2, error_pb2, mailbox_pb2
@@ -58,7 +59,7 @@ class Changing:
 def opened(*ranges: tuple[int, int]) -> Selected:
     """A mailbox of which a client knows these UIDs."""
     mailbox = mailbox_pb2.Mailbox(id="F1", uid_validity=1, uid_next=5, highest_modseq=10)
-    selected = Selected("alice", mailbox, read_only=False)
+    selected = Selected("alice", mailbox, Indexes(0).of("alice", mailbox), read_only=False)
     selected.map = uids.UidMap(ranges)
     return selected
 

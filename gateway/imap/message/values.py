@@ -1,0 +1,77 @@
+"""The small values of a message, by name: as FETCH answers them, or as searches compare them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+from datetime import UTC, datetime
+
+from mailraft.client import MessageView
+from mailraft.gateway.imap.grammar.output import NIL, string
+from mailraft.gateway.imap.mailbox import flags
+from mailraft.gateway.imap.message.content import Content
+from mailraft.gateway.imap.message.envelope import envelope
+from mailraft.gateway.imap.message.structure import body_structure
+from mailraft.v1 import message_pb2
+from mailraft.wire.folding import folded_field
+
+SIZE = "RFC822.SIZE"
+SEARCHED = ("SUBJECT", "FROM", "TO", "CC", "BCC")
+# In place of a searched field, which has no capitals: there is none; only the store has all of it.
+ABSENT, CUT = b"ABSENT", b"CUT"
+
+_FIRST_S, _LAST_S = -62_135_596_800, 253_402_300_799  # years have four digits
+_MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
+
+_OfRecord = Callable[[message_pb2.Message, message_pb2.Membership], bytes]
+
+
+def _date_time(time_ms: int) -> bytes:
+    """In quotes, in UTC."""
+    at = datetime.fromtimestamp(min(max(time_ms // 1000, _FIRST_S), _LAST_S), UTC)
+    return f'"{at.day:02}-{_MONTHS[at.month - 1]}-{at.year:04} {at:%H:%M:%S} +0000"'.encode()
+
+
+def _searched(name: str) -> _OfRecord:
+    def text(message: message_pb2.Message, _: message_pb2.Membership) -> bytes:
+        derived = message.derived
+        if derived.truncated:
+            return CUT
+        found = folded_field(derived, name)
+        return ABSENT if found is None else found.encode()
+
+    return text
+
+
+async def _size(content: Content) -> bytes:
+    return b"%d" % await content.size()
+
+
+async def _envelope(content: Content) -> bytes:
+    return envelope(await content.header())
+
+
+OF_RECORD: dict[str, _OfRecord] = {
+    "UID": lambda _, place: b"%d" % place.uid,
+    "FLAGS": lambda message, place: flags.written(message.keywords, place.deleted),
+    "INTERNALDATE": lambda message, _: _date_time(message.internal_time_ms),
+    "MODSEQ": lambda _, place: b"(%d)" % place.modseq,
+    "EMAILID": lambda message, _: f"({message.id})".encode(),
+    "THREADID": lambda message, _: f"({message.thread_id})".encode() if message.thread_id else NIL,
+    "SAVEDATE": lambda _, place: _date_time(place.saved_time_ms),
+    "PREVIEW": lambda message, _: string(message.derived.preview.encode()),
+    **{name: _searched(name.lower()) for name in SEARCHED},
+}
+OF_CONTENT: dict[str, Callable[[Content], Awaitable[bytes]]] = {
+    SIZE: _size,
+    "ENVELOPE": _envelope,
+    "BODY": lambda content: body_structure(content, extended=False),
+    "BODYSTRUCTURE": lambda content: body_structure(content, extended=True),
+}
+
+
+def view_for(names: Collection[str], *, header: bool = False) -> MessageView:
+    """The one that leaves least to be asked for each message. header: that is wanted too."""
+    if any(each == "PREVIEW" or each in SEARCHED for each in names):
+        return MessageView.FULL
+    header = header or "ENVELOPE" in names or SIZE in names
+    return MessageView.HEADER if header else MessageView.BASIC

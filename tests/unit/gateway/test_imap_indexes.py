@@ -1,0 +1,139 @@
+"""What a gateway remembers of a mailbox saves calls, and changes no answer."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from imap_gateway import gateway
+from imap_talk import Talk, connected
+from mailraft.client import AsyncClient
+from mailraft.gateway.imap import ImapSettings
+from mailraft.gateway.imap.mailbox import indexes, opening, tables
+from mailraft.gateway.imap.search import indexed
+from mailraft.v1 import change_pb2, mailbox_pb2
+from mailraft.wire import limits
+
+MAIL = b"Subject: one\r\n\r\ntext\r\n"
+
+
+async def look(talk: Talk, select: bool) -> list[str]:
+    """All that an index has, without what each gateway has for itself."""
+    opened = await talk.ok("SELECT INBOX (CONDSTORE)" if select else "NOOP")
+    told = [each for each in opened if select and ("UNSEEN" in each or "EXISTS" in each)]
+    for command in ("FETCH 1:* (UID FLAGS MODSEQ ENVELOPE)", "SEARCH UNSEEN SUBJECT 1"):
+        told += await talk.ok(command)
+    return [each.replace(" \\Recent", "").replace("\\Recent", "") for each in told]
+
+
+@pytest.mark.parametrize("page_size", [1, 1000])
+async def test_a_gateway_tells_the_same_as_one_that_remembers_nothing(
+    node: str, talk: Talk, page_size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Whichever of them made the changes, and however far an index is behind."""
+    monkeypatch.setattr(limits, "PAGE_SIZE_MAX", page_size)
+    monkeypatch.setattr(indexes, "PAGES_MAX", 2)
+    monkeypatch.setattr(tables, "ROWS_OF_CONTENT_MAX", 3)
+    chance = random.Random(page_size)
+    forgetful = ImapSettings(plain_login=True, cache_bytes=0)
+    async with gateway(node, forgetful) as port, connected(port) as other:
+        assert await look(talk, True) == await look(other, True)
+        for last in range(1, 16):
+            new = b"Subject: %d\r\n\r\n" % last
+            flags = chance.choice(["", "work \\Seen"])
+            await chance.choice([talk, other]).append("INBOX", new, flags=flags)
+            for _ in range(chance.randrange(4)):
+                who = chance.choice([talk, other, other])
+                change = chance.choice(["+FLAGS \\Seen", "FLAGS ()", "FLAGS \\Deleted"])
+                await who.ok(f"UID STORE {chance.randint(1, last)} {change}")
+                if "Deleted" in change:
+                    await who.ok("EXPUNGE")
+            select = chance.random() < 0.7
+            assert await look(talk, select) == await look(other, select)
+
+
+async def test_a_command_is_one_call(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Once the index has what it asks for, though the mailbox changes."""
+    await talk.append("INBOX", MAIL, flags="\\Seen")
+    await talk.append("INBOX", MAIL)
+    reads = ("SELECT INBOX", "FETCH 1:* FULL", "SEARCH UNSEEN SUBJECT one")
+    for command in reads:
+        await talk.ok(command)
+    calls, call = [], AsyncClient._call
+
+    def counted(client: AsyncClient, request: Any, *more: Any) -> Any:
+        calls.append(request)
+        return call(client, request, *more)
+
+    monkeypatch.setattr(AsyncClient, "_call", counted)
+    for command in ("STORE 1 +FLAGS (work)", *reads, "APPEND INBOX {1+}\r\nx", "FETCH 1:* FLAGS"):
+        calls.clear()
+        await talk.ok(command)
+        assert len(calls) == 1, command
+
+
+async def test_a_change_that_another_made_first_hides_no_news(port: int, talk: Talk) -> None:
+    """Its MODSEQ is the next one, and yet not of this client."""
+    await talk.append("INBOX", MAIL, MAIL)
+    await talk.ok("SELECT INBOX")
+    async with connected(port) as other:
+        await other.ok("SELECT INBOX")
+        await other.ok("STORE 1:2 +FLAGS (\\Seen)")
+    assert "* 2 FETCH (FLAGS (\\Seen))" in await talk.ok("STORE 1 +FLAGS (\\Seen)")
+
+
+async def test_the_index_finds_what_the_store_finds(
+    talk: Talk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also in a field that is too long for a message's record."""
+    await talk.append("INBOX", 'From: "Müller, A" <a@example.org>\r\n\r\n'.encode(), flags="$junk")
+    await talk.append("INBOX", b"Subject: %b end\r\n\r\n" % (b"long " * 600), MAIL)
+    await talk.ok("SELECT INBOX")
+    searches = {
+        'FROM "\\"MULLER, a"': " 1",
+        "SUBJECT end": " 2",
+        "NOT SUBJECT end": " 1 3",
+        'HEADER Subject ""': " 2 3",
+        'OR KEYWORD $JUNK SUBJECT "one "': " 1 3",
+        "2:3 UNDELETED NOT TO absent": " 2 3",
+    }
+    for most in (100, 0):
+        monkeypatch.setattr(indexed, "MESSAGES_MAX", most)
+        for words, found in searches.items():
+            assert await talk.ok(f"SEARCH {words}") == [f"* SEARCH{found}"], words
+
+
+async def test_the_first_unseen_is_sought_at_both_ends(
+    talk: Talk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Between them it is not told, and no other in its place."""
+    monkeypatch.setattr(opening, "SEEN_MAX", 1)
+    await talk.append("INBOX", *[MAIL] * 9)
+    await talk.ok("SELECT INBOX")
+    for unseen, first in (("7,9", ["7]"]), ("2,9", ["2]"]), ("5,9", [])):
+        await talk.ok("STORE 1:* FLAGS (\\Seen)")
+        await talk.ok(f"STORE {unseen} FLAGS ()")
+        assert [it.split()[3] for it in await talk.ok("SELECT INBOX") if "UNSEEN" in it] == first
+
+
+def test_what_was_read_before_a_change_is_not_kept_after_it() -> None:
+    """Nor are changes taken in that come late, or leave a gap."""
+    index = indexes.Indexes(10**6).of("alice", mailbox_pb2.Mailbox(highest_modseq=5))
+    for since, until in ((5, 7), (5, 6), (8, 9)):
+        index.take_in(since, change_pb2.ListMailboxChangesResponse(new_modseq=until))
+        assert index.modseq == 7
+    index.keep({"FLAGS": {1: b"()"}, "RFC822.SIZE": {1: b"9"}}, 5)
+    index.keep_uids([(1, 1)], 1, 5)
+    assert (index.column("FLAGS"), index.ranges) == ({}, None)
+    assert index.column("RFC822.SIZE") == {1: b"9"}
+
+
+def test_memory_is_bounded() -> None:
+    """The oldest index goes; one that is too large pushes out no other."""
+    every = indexes.Indexes(100_000)
+    some = [every.of(account, mailbox_pb2.Mailbox()) for account in "abcd"]
+    for index, size in zip(some, (40_000, 40_000, 40_000, 60_000), strict=True):
+        index.keep({"ENVELOPE": {1: bytes(size)}}, 0)
+    assert [len(each.column("ENVELOPE")) for each in some] == [0, 1, 1, 0]

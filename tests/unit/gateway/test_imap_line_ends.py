@@ -1,0 +1,93 @@
+"""Mail that is stored with bare LF is served as if it had CRLF."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from imap_talk import Talk
+from mailraft.client import AsyncClient
+from mailraft.gateway.imap.message import content
+from mailraft.node.services.reading import line_ends
+
+MAIL = b"""\
+Subject: folded
+ twice
+Content-Type: multipart/mixed; boundary=b
+
+before
+--b
+Content-Transfer-Encoding: quoted-printable
+
+one=
+ line=0A
+a CR\ralone
+
+--b
+Content-Type: message/rfc822
+
+Subject: within
+
+text
+--b
+
+--b--
+"""
+SECTIONS = ("", "HEADER", "HEADER.FIELDS (subject)", "TEXT", "1", "1.MIME", "2.HEADER", "2.1", "3")
+ITEMS = (
+    *("RFC822.SIZE", "ENVELOPE", "BODYSTRUCTURE", "PREVIEW RFC822.SIZE"),
+    *(f"BODY.PEEK[{each}] BODY.PEEK[{each}]<3.14>" for each in SECTIONS),
+    *(f"BINARY.SIZE[{each}] BINARY.PEEK[{each}]" for each in ("", "1", "2", "3")),
+    " ".join(f"BODY.PEEK[]<{at}.2>" for at in (*range(14, 28), 999)),
+)
+
+
+async def the_same(talk: Talk, items: str) -> str:
+    """What is told of the first message, and so of all."""
+    [told] = {each.partition("FETCH ")[2] for each in await talk.ok(f"FETCH 1:* ({items})")}
+    return told
+
+
+@pytest.mark.parametrize("in_pieces", [False, True])
+async def test_every_answer_is_that_of_the_mail_with_crlf(
+    node: str, talk: Talk, in_pieces: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also where line ends are mixed. What is stored stays as it is."""
+    if in_pieces:
+        monkeypatch.setattr(content, "WHOLE_BYTES", 20)
+        monkeypatch.setattr(line_ends, "PLACE_EVERY_BYTES", 4)
+    sent = MAIL.replace(b"\n", b"\r\n")
+    async with AsyncClient(node, insecure=True) as mail:
+        made = await mail.append("alice", [sent, MAIL, MAIL.replace(b"\n", b"\r\n", 7)])
+        await talk.ok("SELECT INBOX")
+        for items in ITEMS:
+            await the_same(talk, items)
+        assert await mail.fetch_body("alice", made[1].message_id) == MAIL
+    size = len(sent)
+    whole = f"(RFC822.SIZE {size} BODY[] {{{size}}}\r\n{sent.decode()})"
+    assert await the_same(talk, "BODY.PEEK[] RFC822.SIZE") == whole
+    assert await talk.ok(f"SEARCH LARGER {size - 1} SMALLER {size + 1}") == ["* SEARCH 1 2 3"]
+    assert await talk.ok(f"SEARCH OR LARGER {size} SMALLER {size}") == ["* SEARCH"]
+    assert await talk.ok("SORT (SIZE) UTF-8 ALL") == ["* SORT 1 2 3"]
+
+
+async def test_a_large_mail(node: str, talk: Talk) -> None:
+    """It is stored and read in pieces, which end between CR and LF."""
+    head = b"Subject: large!\n\n"
+    body = b"\r\n" * 700_000 + random.Random(1).randbytes(400_000).hex("\n", 30).encode()
+    stored = head + body
+    sent = stored.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
+    async with AsyncClient(node, insecure=True) as mail:
+        await mail.append("alice", [sent, stored])
+    await talk.ok("SELECT INBOX")
+    assert await the_same(talk, "RFC822.SIZE") == f"(RFC822.SIZE {len(sent)})"
+    for items in ("BODY", "BODY.PEEK[]", "BODY.PEEK[1]<1000001.700000>", "RFC822.HEADER"):
+        await the_same(talk, items)
+
+
+async def test_a_binary_file_has_no_lines(talk: Talk) -> None:
+    """BINARY gives it as it is stored."""
+    await talk.append("INBOX", b"Content-Type: a/b\nContent-Transfer-Encoding: binary\n\n1\n2")
+    await talk.ok("SELECT INBOX")
+    assert await the_same(talk, "BINARY.PEEK[1]") == "(BINARY[1] {3}\r\n1\n2)"
