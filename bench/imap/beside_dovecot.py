@@ -33,7 +33,15 @@ class Reader:
             self._one.ask("APPEND INBOX", *(self._mails.next()[2] for _ in range(AT_ONCE)))
         self._one.ask("SELECT INBOX")
         self._one.ask(f"STORE 1:{messages * 9 // 10} +FLAGS.SILENT (\\Seen)")
-        self._one.ask("FETCH 1:* ENVELOPE")  # now the caches of both are warm
+        self._address = address
+
+    def connect_again(self) -> None:
+        self._one.close()
+        self._other.close()
+        self._one, self._other = Program(self._address, ACCOUNT), Program(self._address, ACCOUNT)
+
+    def warm_up(self) -> None:
+        self._one.ask("FETCH 1:* (ENVELOPE BODYSTRUCTURE)")
 
     def select(self, _: int) -> float:
         return self._one.took_ms("SELECT INBOX")
@@ -42,8 +50,14 @@ class Reader:
         return self._one.took_ms("FETCH 1:* (FLAGS)")
 
     def envelopes(self, number: int) -> float:
+        return self._fifty(number, "ENVELOPE")
+
+    def structures(self, number: int) -> float:
+        return self._fifty(number, "BODYSTRUCTURE")
+
+    def _fifty(self, number: int, item: str) -> float:
         first = random.Random(number).randint(1, self._messages - 49)
-        return self._one.took_ms(f"FETCH {first}:{first + 49} (ENVELOPE)")
+        return self._one.took_ms(f"FETCH {first}:{first + 49} ({item})")
 
     def search(self, number: int) -> float:
         return self._one.took_ms(f"SEARCH SUBJECT {WORDS[number % len(WORDS)]}")
@@ -70,6 +84,7 @@ ROWS: dict[str, Callable[[Reader, int], float]] = {
     "SELECT": Reader.select,
     "FETCH 1:* (FLAGS)": Reader.flags,
     "FETCH of 50 envelopes": Reader.envelopes,
+    "FETCH of 50 structures": Reader.structures,
     "SEARCH SUBJECT": Reader.search,
     "APPEND": Reader.append,
     "STORE": Reader.store,
@@ -77,8 +92,12 @@ ROWS: dict[str, Callable[[Reader, int], float]] = {
 }
 
 
-def _rows(addresses: Sequence[str], messages: int) -> list[Sequence[str]]:
-    readers = [Reader(each, messages) for each in addresses]
+def _rows(readers: Sequence[Reader]) -> list[Sequence[str]]:
+    for reader in readers:
+        reader.connect_again()
+    first_ms = {name: [row(reader, ROUNDS) for reader in readers] for name, row in ROWS.items()}
+    for reader in readers:
+        reader.warm_up()
     took_ms: dict[str, list[list[float]]] = {name: [] for name in ROWS}
     for number in range(ROUNDS):  # so each read meets a mailbox that has changed
         for name, row in ROWS.items():
@@ -86,7 +105,8 @@ def _rows(addresses: Sequence[str], messages: int) -> list[Sequence[str]]:
     rows: list[Sequence[str]] = []
     for name, pairs in took_ms.items():
         ours, theirs = map(median, zip(*pairs, strict=True))
-        rows.append((name, f"{ours:.1f}", f"{theirs:.1f}", f"{ours / theirs:.2f}"))
+        first = (f"{each:.1f}" for each in first_ms[name])
+        rows.append((name, f"{ours:.1f}", f"{theirs:.1f}", f"{ours / theirs:.2f}", *first))
     return rows
 
 
@@ -103,10 +123,13 @@ async def _table(messages: int) -> list[str]:
                     await mail.create_account(ACCOUNT)
                     await mail.set_password(ACCOUNT, passwords.hashed(PASSWORD))
                 both = cluster.imap_address, f"127.0.0.1:{dovecot.address['imap']}"
-                rows = await asyncio.to_thread(_rows, both, messages)
+                readers = [await asyncio.to_thread(Reader, each, messages) for each in both]
+                await measure.restart_gateway(cluster)
+                rows = await asyncio.to_thread(_rows, readers)
         finally:
             await dovecot.stop()
-    return figures.table(["median, ms", "mailraft, 3 nodes", "Dovecot, 1 node", "ratio"], rows)
+    heads = ["ms", "mailraft, 3 nodes", "Dovecot, 1 node", "ratio"]
+    return figures.table([*heads, "mailraft, first", "Dovecot, first"], rows)
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -1,4 +1,4 @@
-"""The command line that the measurements of IMAP share."""
+"""What the measurements of IMAP share."""
 
 from __future__ import annotations
 
@@ -7,8 +7,17 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 
 from bench import figures
+from mailraft.cluster.local.cluster import LocalCluster
 
 Measure = Callable[[int], Coroutine[None, None, list[str]]]
+
+
+async def restart_gateway(cluster: LocalCluster) -> None:
+    """So that it remembers no mailbox."""
+    gateway = cluster.children()[-1]
+    gateway.kill()
+    cluster.start_again(gateway)
+    await cluster.wait_ready()
 
 
 def run(name: str, measure: Measure, size: int, arguments: Sequence[str]) -> int:

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import random
+import sys
+import time
 from collections.abc import Sequence
+from itertools import pairwise
 
 from bench import figures
 from bench.harness import local_cluster
 from bench.imap import measure
 from bench.imap.program import PASSWORD, Program
+from mailraft.client import NewMessage
 from mailraft.v1 import common_pb2
 from mailraft.wire import passwords
 
-MESSAGES, AT_ONCE = 1_000_000, 250
+MESSAGES = 1_000_000
+APPENDED, COPIED = 250, 1_000  # at once
 ACCOUNT = "alice"
 
 
@@ -24,26 +29,27 @@ async def _table(messages: int) -> list[str]:
     ):
         await mail.create_account(ACCOUNT)
         await mail.set_password(ACCOUNT, passwords.hashed(PASSWORD))
-        for first in range(0, messages, AT_ONCE):
-            new = [b"Subject: %d\r\n\r\nx\r\n" % each for each in range(first, first + AT_ONCE)]
-            await mail.append(ACCOUNT, new)
+        began_s = time.monotonic()
         inbox = await mail.get_mailbox(ACCOUNT, "INBOX")
-        chosen = random.Random(1).sample(range(1, messages), messages // 50)
 
-        async def expunge(uids: list[int]) -> None:
-            for at in range(0, len(uids), 1_000):
-                ranges = sorted(uids[at : at + 1_000] * 2)
-                meant = common_pb2.UidSet(
-                    mailbox_id=inbox.id, uid_validity=inbox.uid_validity, ranges=ranges
-                )
-                await mail.expunge_messages(ACCOUNT, meant)
+        def meant(ranges: list[int]) -> common_pb2.UidSet:
+            return common_pb2.UidSet(
+                mailbox_id=inbox.id, uid_validity=inbox.uid_validity, ranges=ranges
+            )
 
-        for gaps in (0, len(chosen) // 10, len(chosen)):
-            await expunge(chosen[:gaps])
-            gateway = cluster.children()[-1]
-            gateway.kill()  # it forgets the mailbox
-            cluster.start_again(gateway)
-            await cluster.wait_ready()
+        for first in range(0, COPIED, APPENDED):
+            new = [b"Subject: %d\r\n\r\nx\r\n" % each for each in range(first, first + APPENDED)]
+            await mail.append(ACCOUNT, [NewMessage(each, ["$seen"]) for each in new])
+        for there in range(COPIED, messages, COPIED):
+            await mail.copy_messages(ACCOUNT, meant([1, COPIED]), inbox.id, duplicate=True)
+            if not there % (messages // 10):
+                print(f"{there:,} messages, {time.monotonic() - began_s:.0f} s", file=sys.stderr)
+        chosen = random.Random(1).sample(range(1, messages), messages // 10)
+        for before, gaps in pairwise((0, 0, messages // 500, messages // 50, len(chosen))):
+            going = sorted(chosen[before:gaps])
+            for at in range(0, len(going), 1_000):
+                await mail.expunge_messages(ACCOUNT, meant(sorted(going[at : at + 1_000] * 2)))
+            await measure.restart_gateway(cluster)
             program = Program(cluster.imap_address, ACCOUNT)
             took_ms = [program.took_ms("SELECT INBOX")]
             program.ask("APPEND INBOX", b"Subject: new\r\n\r\nx\r\n")
