@@ -96,6 +96,15 @@ def test_uids_from_a_node_that_answers_messages() -> None:
     assert found == [(1, 3)]
 
 
+async def test_a_search_among_uids_finds_each_once(
+    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Wherever a page ends, and where ranges overlap."""
+    monkeypatch.setattr(search, "EXAMINED_MAX", 2)
+    only = MessageFilter(uid_set=await uid_set(mail, 2, 4, 4, 5, 9, 9, 19, 2**32 - 1))
+    assert await mail.search_uids("alice", only) == [(2, 5), (9, 9), (19, 20)]
+
+
 async def test_uids_of_a_large_mailbox(mail: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """From its gaps while those are few, and by a walk after that."""
     monkeypatch.setattr(queries, "UIDS_MAX", 2)

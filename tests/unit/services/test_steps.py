@@ -18,7 +18,7 @@ from mailraft.node.mailstore.queries import filters, search_walks, threads
 from mailraft.node.operating.hot_spots import HotSpots
 from mailraft.node.services import steps, validate
 from mailraft.v1 import delivery_pb2, message_service_pb2, search_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, folding
 from mailraft.wire.server.observed import ServedCall
 from mailraft.wire.slots import slot_of
 
@@ -30,10 +30,10 @@ CONDITIONS = 250
 async def test_a_header_is_folded_once_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
     """However many conditions look at it."""
     folds: list[str] = []
-    real = filters.folded
+    real = folding.folded
     async with running() as (_, calls):
         await filled(calls)
-        monkeypatch.setattr(filters, "folded", lambda text: folds.append(text) or real(text))
+        monkeypatch.setattr(folding, "folded", lambda text: folds.append(text) or real(text))
         odd = Filter(any_of=several(*(text(SUBJECT, f"none {n}") for n in range(CONDITIONS))))
         told = await calls.messages.SearchMessages(Request(account_id=ALICE, filter=odd))
         assert not told.messages
