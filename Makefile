@@ -15,6 +15,8 @@ MAKEFLAGS += --no-print-directory --no-builtin-rules
 BIN := .venv/bin
 VENV := .venv/.installed
 ROOMS := wire node router client gateway cluster
+CORE := node/native/core
+CORE_SOURCES := $(wildcard $(CORE)/*.cpp $(CORE)/*.h $(CORE)/*/*.h)
 PROTO_ROOMS := v1 internal
 
 # Folders that hold Python, as far as they exist. Tests of `make test` take < 10 minutes on 2 cores.
@@ -48,7 +50,7 @@ venv: $(VENV) ## set up .venv from requirements.lock (quick when nothing changed
 # In two steps, so that the one source-only dependency is built with the locked setuptools
 # and nothing is fetched whose hash is not in the lock. The source is compiled here: under
 # PYTHONDONTWRITEBYTECODE, as in many containers, each process would do it again.
-$(VENV): requirements.lock pyproject.toml tools/lock_entries.py
+$(VENV): requirements.lock pyproject.toml tools/lock_entries.py $(CORE_SOURCES)
 	@if [ -z "$(PYTHON)" ]; then echo "mailraft needs Python 3.11 or newer: make PYTHON=..." >&2; exit 1; fi
 	@[ -x $(BIN)/python ] || { echo "creating .venv with $(PYTHON)"; "$(PYTHON)" -m venv .venv; }
 	@echo "installing requirements.lock into .venv"
@@ -58,9 +60,11 @@ $(VENV): requirements.lock pyproject.toml tools/lock_entries.py
 		--require-hashes --no-deps --only-binary :all: -r build/requirements-build.txt
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check \
 		--require-hashes --no-deps --no-build-isolation -r requirements.lock
+	@rm -f $(CORE)/*.so
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check \
 		--no-deps --no-build-isolation --config-settings editable_mode=lenient -e .
 	@$(BIN)/python -m compileall -q proto $(ROOMS)
+	@$(BIN)/mailraft version
 	@touch $@
 
 .PHONY: demo
@@ -220,8 +224,8 @@ lock: $(VENV) ## rewrite requirements.lock from pyproject.toml: UPGRADE=1 for ne
 
 .PHONY: wheel
 wheel: $(VENV) ## build the wheel into dist/
-	@rm -rf build/lib build/bdist.* && $(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .
+	@rm -rf build/lib* build/bdist.* && $(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .
 
 .PHONY: clean
 clean: ## remove .venv and everything built
-	@rm -rf .venv build dist *.egg-info .ruff_cache .pytest_cache .hypothesis .mailraft
+	@rm -rf $(CORE)/*.so .venv build dist *.egg-info .ruff_cache .pytest_cache .hypothesis .mailraft

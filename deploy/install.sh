@@ -18,7 +18,7 @@ pip() { "$folder/bin/python" -m pip --quiet --disable-pip-version-check "$@"; }
 pip install --require-hashes --no-deps --only-binary :all: -r "$work/build.txt"
 # One dependency is source only: it is built with the locked setuptools.
 pip install --require-hashes --no-deps --no-build-isolation -r "$work/runtime.txt"
-rm -rf build/lib build/bdist.* # what an older build left would get into the wheel
+rm -rf build/lib* build/bdist.* # what an older build left would get into the wheel
 pip wheel --no-deps --no-build-isolation --wheel-dir "$work" .
 pip install --no-deps "$work"/mailraft-*.whl
 "$folder/bin/mailraft" version

@@ -251,13 +251,33 @@ class DeleteBody:
 Effect = Put | Delete | DeleteRange | DeleteBody
 
 
+@dataclass(slots=True)
+class Rows:
+    """Effects that only put and delete single keys, each once, without an object for each."""
+
+    put: dict[bytes, bytes]
+    deleted: list[bytes]
+    account_keys: list[bytes]  # those of `put` that are records of accounts
+    digest_input: bytes  # all of it, as engine.files.checksum.chain_digest covers it
+
+    def __iter__(self) -> Iterator[Effect]:
+        for key in sorted((*self.put, *self.deleted)):
+            yield Put(key, self.put[key]) if key in self.put else Delete(key)
+
+    def of_accounts(self) -> tuple[Effect, ...]:
+        return tuple([Put(key, self.put[key]) for key in self.account_keys])
+
+
+Effects = tuple[Effect, ...] | Rows
+
+
 @dataclass(frozen=True, slots=True)
 class Applied:
     """What one entry did: effects to write in one batch with the new applied index, and an
     answer per command, in the order of the batch (opaque to the shard).
     """
 
-    effects: tuple[Effect, ...]
+    effects: Effects
     replies: tuple[object, ...] = ()
 
 
@@ -298,7 +318,7 @@ class ApplyWrite:
     group: GroupId
     index: int
     term: int
-    effects: tuple[Effect, ...]
+    effects: Effects
 
 
 Write = LogWrite | ApplyWrite | Succeed

@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+import both_cores
 from mailraft.node.services import derive_again
 
 
@@ -14,6 +15,13 @@ def no_deriving_again() -> None:
     that compare log positions would depend on how long they take.
     """
     derive_again.PAUSE_S = 3_600.0
+
+
+@pytest.fixture(autouse=True)
+def the_cores_agree():
+    """Whatever a test has the native core do in this process, Python does too."""
+    with both_cores.compared():
+        yield
 
 
 def pytest_configure() -> None:

@@ -137,9 +137,16 @@ def caller_limits(settings: ServerSettings) -> CallerLimits:
 def _build_node(settings: NodeSettings, account_key: bytes) -> Server:
     from mailraft.cluster.control.member import Member
     from mailraft.node.engine.options import StoreOptions
+    from mailraft.node.native.library import core
     from mailraft.node.operating.disk_space import Reserve
     from mailraft.node.server import NodeOptions
 
+    if not settings.native_core:
+        core.why_not = "native_core is off"
+    if core.why_not:
+        log.info("runs without the native core", core=core.name, reason=core.why_not)
+    else:
+        log.info("runs the native core", core=core.name)
     options = NodeOptions(
         data_dir=settings.data_dir,
         listen_address=settings.listen_address,

@@ -165,6 +165,9 @@ class NodeSettings(ServerSettings):
     scrub_bytes_per_s: int = Field(default=8 * MIB, ge=0)
     """How fast this node reads all that it stores once a day, looking for damage. 0: only when told
     to (`mailraft check repair`)."""
+    native_core: bool = True
+    """Use the native core, if a compiler built it at installation. Without it a node stores the
+    same bytes, more slowly."""
 
 
 class RouterSettings(ServerSettings):

@@ -6,7 +6,7 @@ records under the same keys, so what the simulator tests is what runs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -31,8 +31,8 @@ class Batch(Protocol):
 
     def put(self, family: str, key: bytes, value: bytes) -> None: ...
 
-    def into(self, family: str) -> Callable[[bytes, bytes], None]:
-        """What puts key and value into one family: for many of them."""
+    def put_all(self, family: str, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
+        """As put() for each pair, and faster."""
 
     def delete(self, family: str, key: bytes) -> None: ...
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 import os
 import shutil
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import repeat
 from pathlib import Path
 from typing import Final, cast
 
@@ -62,10 +64,8 @@ class RocksBatch:
     def put(self, family: str, key: bytes, value: bytes) -> None:
         self.raw.put(key, value, self._handles[family])
 
-    def into(self, family: str) -> Callable[[bytes, bytes], None]:
-        put, handle = self.raw.put, self._handles[family]
-        # By position: rocksdict takes twice as long with an argument that is named.
-        return lambda key, value: put(key, value, handle)
+    def put_all(self, family: str, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
+        deque(map(self.raw.put, keys, values, repeat(self._handles[family])), maxlen=0)
 
     def delete(self, family: str, key: bytes) -> None:
         self.raw.delete(key, self._handles[family])

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from mailraft.node.engine import keys
 from mailraft.node.engine.backend import Backend, Pinned
-from mailraft.node.interfaces import Delete, DeleteRange, Effect, Put
+from mailraft.node.interfaces import Delete, DeleteRange, Effects, Put, Rows
 
 # Rows of one shard that are kept in memory: the accounts and mailboxes that were read last. Past it
 # the one that came first goes. Larger rows are read again.
@@ -37,9 +37,15 @@ class StateView:
                 self._kept[key] = found
         return found
 
-    def changed(self, effects: Sequence[Effect]) -> None:
+    def changed(self, effects: Effects) -> None:
         """These were written. Whoever writes rows of the state has to say so."""
         kept = self._kept
+        if isinstance(effects, Rows):
+            for key in kept.keys() & effects.put.keys():
+                kept[key] = effects.put[key]
+            for key in effects.deleted:
+                kept.pop(key, None)
+            return
         for effect in effects:
             if type(effect) is Put:
                 if effect.key in kept:

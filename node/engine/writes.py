@@ -26,9 +26,11 @@ from mailraft.node.interfaces import (
     Delete,
     DeleteBody,
     DeleteRange,
+    Effect,
     EndAmnesia,
     InstallSnapshot,
     Put,
+    Rows,
     SaveHardState,
     Succeed,
     TruncateLog,
@@ -80,14 +82,13 @@ def put_group(batch: Batch, state: GroupState) -> None:
 def _append(batch: Batch, state: GroupState, write: AppendEntries) -> None:
     """Entries join the log without a gap and without covering what is there."""
     group, generation = state.group, state.birth.generation
-    put = batch.into(keys.BODY)
     for entry in write.entries:
         if entry.index != state.last_index + 1:
             raise _invalid(state, f"appends entry {entry.index} behind {state.last_index}")
         state.last_index = entry.index
         batch.put(keys.LOG, keys.log_entry(group, entry.index), records.encode_entry(entry))
-        for ordinal, body in enumerate(entry.bodies):
-            put(keys.body(group, generation, entry.index, ordinal), body)
+        places = [keys.body(group, generation, entry.index, n) for n in range(len(entry.bodies))]
+        batch.put_all(keys.BODY, places, entry.bodies)
 
 
 def _truncate(batch: Batch, state: GroupState, write: TruncateLog) -> None:
@@ -130,10 +131,21 @@ def _apply(batch: Batch, state: GroupState, write: ApplyWrite) -> None:
     state.applied = AppliedPosition(write.index, write.term, digest)
     if not write.index % MARK_EVERY:
         state.marks = (*state.marks, state.applied)[-MARKS_MAX:]
-    prefix, put = state.state_prefix, batch.into(keys.STATE)
-    for effect in write.effects:
+    effects, prefix = write.effects, state.state_prefix
+    if isinstance(effects, Rows):
+        batch.put_all(keys.STATE, [prefix + key for key in effects.put], effects.put.values())
+        for key in effects.deleted:
+            batch.delete(keys.STATE, prefix + key)
+    else:
+        _write_effects(batch, state, effects)
+    _put_applied(batch, state)  # last, so that no effect can cover it
+
+
+def _write_effects(batch: Batch, state: GroupState, effects: tuple[Effect, ...]) -> None:
+    prefix = state.state_prefix
+    for effect in effects:
         if type(effect) is Put:  # nearly all of them
-            put(prefix + effect.key, effect.value)
+            batch.put(keys.STATE, prefix + effect.key, effect.value)
             continue
         match effect:
             case Put():
@@ -148,7 +160,6 @@ def _apply(batch: Batch, state: GroupState, write: ApplyWrite) -> None:
                 batch.put(keys.STATE, prefix + keys.dead_body(index, ordinal), b"")
             case _:
                 assert_never(effect)
-    _put_applied(batch, state)  # last, so that no effect can cover it
 
 
 def _compact(backend: Backend, batch: Batch, state: GroupState, write: CompactLog) -> None:

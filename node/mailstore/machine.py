@@ -7,14 +7,13 @@ from typing import Any
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.interfaces import Applied, Entry, EntryKind, Proposal, View
-from mailraft.node.mailstore import rules, shard_clock
+from mailraft.node.mailstore import native_run, rules, shard_clock
 from mailraft.node.mailstore.accounts import account_delete, accounts, logins, mailbox_change
 from mailraft.node.mailstore.errors import Refused, UnknownFormatError
 from mailraft.node.mailstore.messages import (
     blobs,
     delivery,
     expunge,
-    fast_delivery,
     keywords,
     moves,
     threads,
@@ -24,6 +23,10 @@ from mailraft.node.mailstore.messages import (
 from mailraft.node.mailstore.transaction import Context, Transaction
 from mailraft.node.mailstore.upkeep import derivation, do_chore
 
+# Behind so many unusual commands of an entry the native core is not asked again: each time it looks
+# at all that follow.
+UNUSUAL_COMMANDS_MAX = 4
+
 _Run = Callable[[Context, Any], command_pb2.Reply]
 
 
@@ -32,17 +35,36 @@ class MailStateMachine:
 
     Commands are mailraft.internal.v1.Command, replies mailraft.internal.v1.Reply: a refusal is a
     reply too. What raises is what must stop the replica: UnknownFormatError, or damaged bytes.
+
+    native: the native core, if there is one, runs the usual commands. The bytes are the same.
     """
+
+    def __init__(self, *, native: bool = True) -> None:
+        self._native = native
 
     def apply(self, view: View, entry: Entry) -> Applied:
         """Effects and replies of one entry. Entries that carry no commands change nothing."""
         if entry.kind is not EntryKind.COMMAND:
             return Applied(())
+        done = native_run.run(view, entry) if self._native else None
+        if done is not None and done.whole:
+            return Applied(native_run.rows_of(done), tuple(done.replies[:]))
         batch = command_pb2.CommandBatch.FromString(entry.payload)
         if batch.format != rules.FORMAT:
             raise UnknownFormatError(f"entry {entry.index}: command format {batch.format}")
-        txn = Transaction(view)
-        replies = [_run(txn, entry.index, command) for command in batch.commands]
+        txn, commands = Transaction(view), batch.commands
+        replies: list[command_pb2.Reply] = []
+        unusual = 0
+        while done is not None:
+            rows = native_run.rows_of(done)
+            txn.put_all(rows.put | dict.fromkeys(rows.deleted))
+            replies += done.replies
+            unusual += 1
+            if len(replies) + 1 >= len(commands) or unusual == UNUSUAL_COMMANDS_MAX:
+                break
+            replies.append(_run(txn, entry.index, commands[len(replies)]))
+            done = native_run.run(txn, entry, len(replies))
+        replies += [_run(txn, entry.index, command) for command in commands[len(replies) :]]
         return Applied(txn.effects(), tuple(replies))
 
     def encode(self, commands: Sequence[Proposal]) -> tuple[bytes, tuple[bytes, ...]]:
@@ -70,10 +92,6 @@ class MailStateMachine:
 
 def _run(txn: Transaction, index: int, command: command_pb2.Command) -> command_pb2.Reply:
     now_ms = shard_clock.advance(txn, command.time_ms)
-    if command.HasField("deliver"):
-        answer = fast_delivery.deliver(txn, index, now_ms, command)
-        if answer is not None:
-            return answer
     window_ms = command.undelete_window_ms or rules.UNDELETE_WINDOW_DEFAULT_MS
     context = Context(txn, index, now_ms, command.body_base, command.body_count, window_ms)
     try:

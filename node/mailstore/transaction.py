@@ -111,8 +111,8 @@ class Transaction:
         """Writes a value; a record may still be changed in place until the next begin()."""
         self._writes[key] = value
 
-    def put_all(self, rows: Mapping[bytes, bytes | Message]) -> None:
-        """As put() for each."""
+    def put_all(self, rows: Mapping[bytes, _Value]) -> None:
+        """As put() for each; None: as delete()."""
         self._writes.update(rows)
 
     def delete(self, key: bytes) -> None:

@@ -14,6 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from mailraft.node.interfaces import node_of
+from mailraft.node.native.library import core
 
 if TYPE_CHECKING:  # they count with NodeMetrics
     from mailraft.node.operating.disk_space import DiskSpace
@@ -31,6 +32,11 @@ class NodeMetrics:
     """What is counted while a node runs."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
+        Gauge(
+            "mailraft_native_core",
+            "1 if this node runs the native core, 0 if Python does all the work.",
+            registry=registry,
+        ).set(not core.why_not)
         self.flush_seconds = Histogram(
             "mailraft_flush_seconds",
             "Time of one flush of the write-ahead log, seconds.",

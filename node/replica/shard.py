@@ -24,6 +24,7 @@ from mailraft.node.interfaces import (
     LiveView,
     Proposal,
     ReplicaId,
+    Rows,
     Standing,
     StateMachine,
     View,
@@ -116,22 +117,36 @@ class Replica:
         Raises NotLeaderError (nothing was written), OverloadedError (nothing was written),
         CommitUnknownError (retry by request_id), ShuttingDownError.
         """
-        waiting = self._repeated(command)
-        if waiting is not None:
-            done = waiting.join()
-        else:
-            waiting = self._enqueue(Proposal(command, tuple(bodies)))
-            [done] = waiting.callers
-        # A timer of its own takes two thirds of the time of asyncio.wait_for.
-        timer = asyncio.get_running_loop().call_later(
-            max(0.0, deadline_s - self._now()), self._expire, done
+        [outcome] = await self.propose_all(
+            [Proposal(command, tuple(bodies))], deadline_s=deadline_s
         )
+        if isinstance(outcome, Committed):
+            return outcome
+        raise outcome
+
+    async def propose_all(
+        self, proposals: Iterable[Proposal], *, deadline_s: float
+    ) -> list[Committed | errors.MailraftError]:
+        """As propose() for each, in order and at once. Returns the errors that it would raise."""
+        since_s, answers = self._now(), [self._answer_to(each) for each in proposals]
+        # A timer of its own takes two thirds of the time of asyncio.wait_for.
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(max(0.0, deadline_s - since_s), self._expire, answers)
+        outcomes: list[Committed | errors.MailraftError] = []
+        last = None
         try:
-            committed = await done
+            for answer in answers:
+                try:
+                    outcomes.append(last := await answer)
+                except errors.MailraftError as error:
+                    outcomes.append(error)
         finally:
             timer.cancel()
-        timing.answered(self.group, waiting.since_s, committed.times, now_s=self._now())
-        return committed
+            for answer in answers[len(outcomes) :]:  # the call was cancelled
+                answer.cancel()
+        if last is not None:
+            timing.answered(self.group, since_s, last.times, now_s=self._now())
+        return outcomes
 
     def check_contact(self, need: Need) -> None:
         """Refuse a write on arrival whose level cannot be met now: nothing is written.
@@ -240,7 +255,8 @@ class Replica:
 
     def listen(self, listener: Listener) -> Callable[[], None]:
         """Call the listener with the effects of each applied entry, on leader and follower alike,
-        once they can be read here. What is returned ends it. It must be quick and not raise.
+        once they can be read here: at least with those on records of accounts. What is returned
+        ends it. It must be quick and not raise.
         """
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
@@ -334,9 +350,21 @@ class Replica:
             return None
         return first
 
-    def _expire(self, done: asyncio.Future[Committed]) -> None:
-        if not done.done():  # it may commit yet
-            done.set_exception(self._commit_unknown("it did not commit in time"))
+    def _answer_to(self, proposal: Proposal) -> asyncio.Future[Committed]:
+        first = self._repeated(proposal.command)
+        if first is not None:
+            return first.join()
+        try:
+            return self._enqueue(proposal).callers[0]
+        except errors.MailraftError as error:
+            refused: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
+            refused.set_exception(error)
+            return refused
+
+    def _expire(self, answers: Iterable[asyncio.Future[Committed]]) -> None:
+        for answer in answers:
+            if not answer.done():  # it may commit yet
+                answer.set_exception(self._commit_unknown("it did not commit in time"))
 
     def _commit_unknown(self, why: str) -> errors.MailraftError:
         return refusals.commit_unknown(self.group, why)
@@ -472,8 +500,9 @@ class Replica:
                     waiting.fail(self.not_leader())
             self._queue.close_settled(placed.times.applied_s)
         self._tell_applied()
+        effects = done.effects
         for listener in tuple(self._listeners):
-            listener(done.effects)
+            listener(effects.of_accounts() if isinstance(effects, Rows) else effects)
 
     def restored(self, view: LiveView, index: int) -> None:
         """A snapshot took the place of state and log: what became of open proposals up to it is not

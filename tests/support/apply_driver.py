@@ -1,5 +1,5 @@
 """A Driver on state machines alone: two replicas, fed the same entries, that must never differ.
-One of them takes the short way of plain deliveries, the other never does.
+One of them runs the native core, the other never does.
 """
 
 from __future__ import annotations
@@ -7,8 +7,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol, TypeVar
-from unittest import mock
 
+import both_cores
 import driver_outcomes as seen
 import mailbox_driver as d
 from dict_view import DictView
@@ -16,11 +16,10 @@ from driver_commands import proposal
 from mailbox_audit import audit
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import Applied, DeleteBody, Effect, Entry, EntryKind, Proposal, View
+from mailraft.node.interfaces import DeleteBody, Effect, Entry, EntryKind, Proposal, View
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.mailstore.messages import fast_delivery
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.upkeep import chores
 from mailraft.wire import bodies
@@ -42,24 +41,12 @@ class AppliedView(View, Protocol):
     def apply(self, effects: Iterable[Effect]) -> None: ...
 
 
-def _not_taken(*_: object) -> None:
-    """Instead of a mock, which takes a millisecond to make."""
-
-
-class LongWay(MailStateMachine):
-    """Without the short way of mailstore/messages/fast_delivery.py."""
-
-    def apply(self, view: View, entry: Entry) -> Applied:
-        with mock.patch.object(fast_delivery, "deliver", _not_taken):
-            return super().apply(view, entry)
-
-
 class ApplyDriver:
     """Implements mailbox_driver.Driver."""
 
     def __init__(self) -> None:
         self.views: tuple[AppliedView, AppliedView] = (DictView(), DictView())
-        self.machines = (MailStateMachine(), LongWay())
+        self.machines = (MailStateMachine(), MailStateMachine(native=False))
         self.entries: list[Entry] = []
         self.packed: dict[tuple[int, int], bytes] = {}
         self.now_ms = d.START_MS
@@ -87,8 +74,7 @@ class ApplyDriver:
             machine.apply(view, entry)
             for machine, view in zip(self.machines, self.views, strict=True)
         )
-        assert one.effects == other.effects
-        assert one.replies == other.replies
+        both_cores.assert_same(one, other)
         for view in self.views:
             view.apply(one.effects)
         self.entries.append(entry)

@@ -79,12 +79,15 @@ async def check_health(it: Session) -> None:
 
 
 def version(output: OutputOption = Output.TABLE) -> None:
-    """Show the version of this command.
+    """Show the version of this command, and whether nodes here would run the native core.
 
     Example: mailraft version
     """
+    from mailraft.node.native.library import core
+
     number = metadata.version("mailraft")
-    tell(output, f"mailraft {number}", {"version": number})
+    line = f"core: python (no native core: {core.why_not})" if core.why_not else "core: native"
+    tell(output, f"mailraft {number}\n{line}", {"version": number, "core": core.name})
 
 
 async def _status(it: Session) -> ClusterStatus:

@@ -9,7 +9,7 @@ from typing import assert_never
 import google_crc32c
 import xxhash
 
-from mailraft.node.interfaces import Delete, DeleteBody, DeleteRange, Effect, Entry, Put
+from mailraft.node.interfaces import Delete, DeleteBody, DeleteRange, Effect, Entry, Put, Rows
 
 _ENTRY = struct.Struct("<QQI")
 _LENGTH = struct.Struct("<I")
@@ -38,6 +38,8 @@ def chain_digest(previous: bytes, effects: Iterable[Effect]) -> bytes:
     Replicas that applied the same entries have the same digest; one that diverged keeps another
     for ever. Part of what is stored: changing the encoding below needs a new record format.
     """
+    if isinstance(effects, Rows):
+        return xxhash.xxh3_128_digest(previous + effects.digest_input)
     parts = [previous]
     add, tagged, length = parts.append, _TAGGED.pack, _LENGTH.pack
     for effect in effects:

@@ -23,6 +23,8 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import message_pb2
 
+key_of = xxhash.xxh3_64_intdigest  # of a message id
+
 
 def fill_keys(command: command_pb2.Command) -> None:
     """What a proposer does to each command: thread_keys, where they are empty, from derived."""
@@ -47,7 +49,7 @@ def keys_of(derived: message_pb2.Derived) -> list[int]:
     answered = (*envelope.in_reply_to[:], *derived.references[::-1])
     ids = dict.fromkeys((envelope.message_id, *answered))
     ids.pop("", None)
-    return [xxhash.xxh3_64_intdigest(name.encode()) for name in ids][: rules.THREAD_KEYS_MAX]
+    return [key_of(name.encode()) for name in ids][: rules.THREAD_KEYS_MAX]
 
 
 def _keys_of_bytes(derived: bytes) -> list[int]:

@@ -10,15 +10,16 @@ from __future__ import annotations
 import functools
 import re
 
+from mailraft.internal.v1.native_pb2 import NativeDerived
 from mailraft.node.services.mime import addresses, message_ids, preview
 from mailraft.node.services.mime.encoded_words import decoded
-from mailraft.node.services.mime.fields import read_header, text_of
+from mailraft.node.services.mime.fields import header_fields, read_header, text_of
 from mailraft.v1 import message_pb2
 from mailraft.wire import dates, feature_levels
 from mailraft.wire.varints import data
 
 # Raise both with every change of what derive() answers: mail that is stored is read again once the
-# cluster has that level, for then every node has these rules.
+# cluster has that level, for then every node has these rules. The native core has them too.
 PARSER_VERSION = 2
 PARSER_LEVEL = feature_levels.DERIVE_AGAIN
 
@@ -55,6 +56,21 @@ def derive(raw: bytes) -> message_pb2.Derived:
     derived.envelope.SetInParent()
     derived.truncated = _read_envelope(derived, header.fields, seen.charset) or not header.whole
     derived.preview, derived.has_attachment = seen.preview, seen.has_attachment
+    return _within_limit(derived) if body > _SHORT_HEADER_BYTES else derived
+
+
+def is_complete(begun: NativeDerived) -> bool:
+    """Whether the native core did all that derive() does."""
+    return not (begun.left_fields or begun.left_body or begun.body_offset > _SHORT_HEADER_BYTES)
+
+
+def completed(begun: NativeDerived, raw: bytes) -> message_pb2.Derived:
+    """As derive(), of a message of which the native core read what is usual."""
+    derived, body = message_pb2.Derived.FromString(begun.derived), begun.body_offset
+    fields, charset = header_fields(begun.left_fields, _FIELDS).fields, begun.charset
+    if begun.left_body:
+        derived.preview, derived.has_attachment, charset = preview.look(raw, fields, body)
+    derived.truncated = _read_envelope(derived, fields, charset)
     return _within_limit(derived) if body > _SHORT_HEADER_BYTES else derived
 
 

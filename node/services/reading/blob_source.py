@@ -113,7 +113,7 @@ async def named(
     first = bodies_of(row)[0]  # the header is in there
     budget.take(first.size_bytes)
     head = await opened(replica, first, call)
-    return Named(at, row.sha256, derived_of(given, head)[1])
+    return Named(at, row.sha256, derived_of(given, head)[0])
 
 
 def _sha256_of_first_try(

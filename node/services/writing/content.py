@@ -14,8 +14,15 @@ from typing import NamedTuple
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore.messages import threads
+from mailraft.node.native.library import core
 from mailraft.node.services import validate
-from mailraft.node.services.mime.derive import DERIVED_MAX_BYTES, PARSER_VERSION, derive
+from mailraft.node.services.mime.derive import (
+    DERIVED_MAX_BYTES,
+    PARSER_VERSION,
+    completed,
+    derive,
+    is_complete,
+)
 from mailraft.v1 import delivery_pb2, error_pb2, message_pb2
 from mailraft.wire import bodies, errors, limits
 
@@ -92,15 +99,18 @@ async def prepare(
     return await asyncio.to_thread(_prepare, given, derived, dictionary)
 
 
-def derived_of(given: message_pb2.Derived | None, raw: bytes) -> tuple[message_pb2.Derived, bytes]:
-    """And serialized, in at most DERIVED_MAX_BYTES."""
+def derived_of(given: message_pb2.Derived | None, raw: bytes) -> tuple[bytes, list[int]]:
+    """A Derived of at most DERIVED_MAX_BYTES, and the keys that thread its message."""
     # Callers that were written for an earlier release name its version.
     if given is not None and 1 <= given.parser_version <= PARSER_VERSION:
         serialized = given.SerializeToString(deterministic=True)
         if len(serialized) <= DERIVED_MAX_BYTES:
-            return given, serialized
-    made = derive(raw)
-    return made, made.SerializeToString(deterministic=True)
+            return serialized, threads.keys_of(given)
+    begun = core.derive(raw)
+    if begun is not None and is_complete(begun):
+        return begun.derived, [*map(threads.key_of, begun.thread_ids[:])]
+    made = derive(raw) if begun is None else completed(begun, raw)
+    return made.SerializeToString(deterministic=True), threads.keys_of(made)
 
 
 def _too_large(size_bytes: int) -> errors.MessageTooLargeError:
@@ -123,8 +133,7 @@ def _prepare(
     else:
         raw, packed = _verified(given, dictionary)
         sha256 = given.sha256
-    read, serialized = derived_of(derived, raw)
-    return Prepared(packed, len(raw), sha256, serialized, threads.keys_of(read))
+    return Prepared(packed, len(raw), sha256, *derived_of(derived, raw))
 
 
 def _verified(zstd: delivery_pb2.Zstd, dictionary: int) -> tuple[bytes, bytes]:

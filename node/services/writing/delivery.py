@@ -12,20 +12,24 @@ recipient's own fields, its account, its shard refuse that recipient.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.interfaces import Proposal
+from mailraft.node.replica.proposals import Committed
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
+from mailraft.node.services.accounts import clearing
 from mailraft.node.services.base import Accepted, Call, to_error
 from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import mutations
 from mailraft.node.services.writing.content import Budget, Prepared, prepare
+from mailraft.node.services.writing.results import accepted, refuse, serialized
 from mailraft.v1 import common_pb2
 from mailraft.v1 import delivery_pb2 as pb
-from mailraft.wire import bodies, errors, limits, tokens, tracing
+from mailraft.wire import bodies, errors, limits, tracing
 from mailraft.wire.server import observed
 
 _WHAT = "DeliverMessages"
@@ -59,8 +63,8 @@ async def DeliverMessages(
             _check_delivery(delivery, recipients)
             parts += await _prepared(delivery, zip(recipients, results, strict=True), budget, call)
         except Exception as error:  # noqa: BLE001 - to_error logs what is a bug
-            _refuse(results, to_error(error, _WHAT))
-    commits = [_commit(part, request.write_options, budget, call) for part in parts]
+            refuse(results, to_error(error, _WHAT))
+    commits = _commits(parts, request.write_options, budget, call)
     if len(commits) == 1:  # a task of its own would only cost
         await commits[0]
     else:
@@ -94,7 +98,7 @@ async def _prepared(
             replica = mutations.leader(account_id, call)
             blob = validate.blob_id(asked.blob_id) if asked.blob_id else None
         except errors.MailraftError as error:
-            _refuse([result], error)
+            refuse([result], error)
             continue
         if blob is not None:
             append = command_pb2.Append(account_id=account_id)
@@ -146,6 +150,72 @@ async def _name_blob(part: _Part, blob: tuple[int, int], budget: Budget, call: C
     part.command.fingerprint = mutations.fingerprint("deliver", found.sha256, place)
 
 
+def _commits(
+    parts: list[_Part], options: common_pb2.WriteOptions, budget: Budget, call: Call
+) -> list[Coroutine[None, None, None]]:
+    """One for all commands of a shard, unless some need steps or spans of their own."""
+    ack = options.ack or write_levels.default(call.node.policy())
+    if (
+        ack == common_pb2.ACK_LEVEL_ACCEPTED
+        or tracing.recorded()
+        or any([part.blob or part.delivery.traceparent for part in parts])  # noqa: C419 - faster
+    ):
+        return [_commit(part, options, budget, call) for part in parts]
+    by_shard: defaultdict[Replica, list[_Part]] = defaultdict(list)
+    for part in parts:
+        by_shard[part.replica].append(part)
+    return [_commit_all(each, options, budget, call) for each in by_shard.values()]
+
+
+async def _commit_all(
+    parts: list[_Part], options: common_pb2.WriteOptions, budget: Budget, call: Call
+) -> None:
+    """As _commit for each, of one shard, without a task and a timer for each."""
+    replica = parts[0].replica
+    try:
+        level = write_levels.level_of(options, call)
+        level.check(replica)
+        mutations.admit(replica, [part.command for part in parts], call)
+    except errors.MailraftError as error:
+        refuse([result for part in parts for result in part.results], error)
+        return
+    proposals = [Proposal(part.command, part.packed) for part in parts]
+    outcomes = await replica.propose_all(proposals, deadline_s=call.deadline_s)
+    done: list[tuple[_Part, command_pb2.Reply, common_pb2.Served]] = []
+    served: dict[int, common_pb2.Served] = {}  # by log entry
+    for part, outcome in zip(parts, outcomes, strict=True):
+        try:
+            if not isinstance(outcome, Committed):
+                raise outcome
+            reply = mutations.reply_of(outcome)
+            if outcome.index not in served:
+                served[outcome.index] = await level.reached(replica, outcome, call)
+            done.append((part, reply, served[outcome.index]))
+        except errors.MailraftError as error:
+            refuse(part.results, error)
+    made = iter(serialized([reply.deliver for _, reply, _ in done]))
+    again = [
+        _commit(part, options, budget, call)
+        for part, reply, how in done
+        if not _answer(part, reply, made, how) and clearing.may_help(replica, part.command, reply)
+    ]
+    await asyncio.gather(*again)
+
+
+def _answer(
+    part: _Part, reply: command_pb2.Reply, made: Iterator[bytes], served: common_pb2.Served
+) -> bool:
+    """Fills its results with the next that were made. Whether nobody was refused."""
+    all_have_it = True
+    for place, result in enumerate(part.results):
+        if result.ParseFromString(next(made)):
+            result.served.CopyFrom(served)
+        else:
+            refuse([result], convert.refusal(reply.deliver.recipients[place].refusal))
+            all_have_it = False
+    return all_have_it
+
+
 async def _commit(
     part: _Part, options: common_pb2.WriteOptions, budget: Budget, call: Call
 ) -> None:
@@ -161,19 +231,16 @@ async def _commit(
         ):
             done = await mutations.write(replica, part.command, options, call, part.packed)
         reply = done.reply
-        if part.blob is not None:
-            _accept(results[0], reply.append.messages[0], reply.state, done.served)
-            return
-        for answer, result in zip(reply.deliver.recipients[:], results, strict=True):
-            if answer.HasField("refusal"):
-                _refuse([result], convert.refusal(answer.refusal))
-            else:
-                _accept(result, answer.message, answer.state, done.served)
-    except Accepted as accepted:
+        if part.blob is None:
+            _answer(part, reply, iter(serialized([reply.deliver])), done.served)
+        else:
+            results[0].CopyFrom(accepted(reply.append.messages[0], reply.state))
+            results[0].served.CopyFrom(done.served)
+    except Accepted as early:
         for result in results:
-            result.served.CopyFrom(accepted.served)
+            result.served.CopyFrom(early.served)
     except Exception as error:  # noqa: BLE001 - to_error logs what is a bug
-        _refuse(results, to_error(error, _WHAT))
+        refuse(results, to_error(error, _WHAT))
 
 
 # ---- what is asked -------------------------------------------------------------------------------
@@ -210,30 +277,3 @@ def _check_delivery(delivery: pb.Delivery, recipients: Sequence[pb.Recipient]) -
         raise validate.bad("recipients", f"1 to {limits.RECIPIENTS_PER_DELIVERY_MAX}")
     if len(recipients) > 1:
         validate.unique((each.account_id for each in recipients), "recipients")
-
-
-# ---- answers -------------------------------------------------------------------------------------
-
-
-def _accept(
-    result: pb.RecipientResult,
-    stored: command_pb2.StoredMessage,
-    state: command_pb2.AccountState,
-    served: common_pb2.Served,
-) -> None:
-    body = stored.body
-    result.message_id = tokens.message_id(stored.message)
-    result.thread_id = tokens.thread_id(stored.thread)
-    result.blob_id = tokens.blob_id(body.index, body.ordinal)
-    result.state = convert.state_token(state)
-    convert.add_memberships(result.memberships, stored.memberships)
-    result.served.CopyFrom(served)
-
-
-def _refuse(results: Iterable[pb.RecipientResult], error: errors.MailraftError) -> None:
-    for result in results:
-        result.Clear()
-        result.code = error.code.value[0]
-        result.reason = error.reason
-        result.message = error.message[:256]
-        result.retry_after_ms = error.retry_after_ms or 0

@@ -119,10 +119,7 @@ async def propose(
     """Commits the command, or raises Accepted once it is in this replica's log. What it was refused
     for may be on its way to be cleared: then that is done first.
     """
-    command.time_ms = call.node.stamp_ms()
-    call.node.settle(command)
-    if replica.leadership.leading:  # else the error names the leader
-        call.node.admit(replica, command)
+    admit(replica, [command], call)
     try:
         if accepted:
             await clearing.before(replica, command, call)
@@ -136,6 +133,18 @@ async def propose(
     except errors.CommitUnknownError as error:
         error.detail = error_pb2.CommitUnknown(shard=replica.group, request_id=command.request_id)
         raise
+
+
+def admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Call) -> None:
+    """Gives commands of one kind the time and the cluster's settings. Raises DiskFullError."""
+    common = command_pb2.Command()
+    common.time_ms = call.node.stamp_ms()
+    call.node.settle(common)
+    fields = common.SerializeToString()
+    for command in commands:
+        command.MergeFromString(fields)
+    if replica.leadership.leading:  # else the error names the leader
+        call.node.admit(replica, commands[0])
 
 
 def _tells_what_remains(command: command_pb2.Command) -> bool:

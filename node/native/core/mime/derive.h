@@ -1,0 +1,106 @@
+// Derives envelope and preview from a message (services/mime/derive.py). An unusual field or body
+// is left to Python, and the rest is done all the same.
+#pragma once
+
+#include <bitset>
+
+#include "../state/rules.h"
+#include "envelope.h"
+#include "parts.h"
+
+namespace mime {
+
+constexpr uint32_t PARSER_VERSION = 2;
+constexpr size_t FIELD_MAX_BYTES = 16'384;
+constexpr size_t SUBJECT_MAX_BYTES = 2'048;
+
+// Whether it could be read. If not, nothing is changed.
+inline bool read_field(Field field, const vector<string>& values, Derived& derived) {
+  Bytes value = values.at(0);
+  if (values.size() > 1 || value.size() > FIELD_MAX_BYTES) return false;
+  if (!all(value, is_printable) || contains(value, "=?")) return false;
+  value = stripped(value, is_blank);
+  Envelope& envelope = derived.envelope;
+  if (field <= BCC) {
+    std::array lists = {&envelope.from, &envelope.sender, &envelope.reply_to,
+                        &envelope.to,   &envelope.cc,     &envelope.bcc};
+    auto addresses = addresses_of(value);
+    if (!addresses) return false;
+    *lists.at(field) = std::move(*addresses);
+  } else if (field == SUBJECT) {
+    if (value.size() > SUBJECT_MAX_BYTES) return false;
+    envelope.subject = value;
+  } else if (field == DATE) {
+    envelope.sent_time_ms = time_ms_of(value);
+    if (!envelope.sent_time_ms) return false;
+    envelope.date = value;
+  } else {
+    auto ids = ids_of(value);
+    if (!ids) return false;
+    if (field == MESSAGE_ID) envelope.message_id = ids->at(0);
+    if (field == IN_REPLY_TO) envelope.in_reply_to = *ids;
+    if (field == REFERENCES) derived.references = *ids;
+  }
+  return true;
+}
+
+// Nearest first.
+inline vector<Bytes> answered_ids(const Derived& derived) {
+  vector<Bytes> ids = derived.envelope.in_reply_to;
+  ids.insert(ids.end(), derived.references.rbegin(), derived.references.rend());
+  return ids;
+}
+
+inline bool may_answer_a_person(const Header& header, const Derived& derived) {
+  string people;
+  for (int field = FROM; field <= BCC; field++)
+    for (const string& value : header.values[field]) people += lowered(value) + ' ';
+  return !all(answered_ids(derived), [&](Bytes id) { return index_of(people, lowered(id), 0) == NOT_FOUND; });
+}
+
+inline vector<Bytes> thread_ids(const Derived& derived) {
+  vector<Bytes> ids;
+  if (!derived.envelope.message_id.empty()) ids.push_back(derived.envelope.message_id);
+  for (Bytes id : answered_ids(derived))
+    if (ids.size() < THREAD_KEYS_MAX && !has(ids, id)) ids.push_back(id);
+  return ids;
+}
+
+// Returns the fields that are left.
+inline std::bitset<FIELD_COUNT> read_envelope(const Header& header, Derived& derived) {
+  std::bitset<FIELD_COUNT> left;
+  auto read = [&](Field field) {
+    left[field] = header.has(field) && !read_field(field, header.values[field], derived);
+  };
+  for (Field field : {IN_REPLY_TO, REFERENCES, MESSAGE_ID, SUBJECT, DATE}) read(field);
+  // Python takes people out of the ids, and needs all addresses for that.
+  bool needs_people = left[IN_REPLY_TO] || left[REFERENCES] || may_answer_a_person(header, derived);
+  for (Field field : {FROM, SENDER, REPLY_TO, TO, CC, BCC})
+    needs_people ? void(left.set(field)) : read(field);
+  return left;
+}
+
+inline string derive(Bytes raw) {
+  Header header = read_header(raw);
+  NativeDerived made{};
+  made.derived.parser_version = PARSER_VERSION;
+  made.body_offset = raw.size() - header.body.size();
+  std::bitset<FIELD_COUNT> left = read_envelope(header, made.derived);
+  made.thread_ids = thread_ids(made.derived);
+  try {
+    Look look;
+    look.at(header);
+    made.derived.preview = look.preview;
+    made.derived.has_attachment = look.attached;
+    made.charset = look.charset;
+  } catch (Unusual) {
+    made.left_body = true;
+    for (Field field : {CONTENT_TYPE, TRANSFER_ENCODING, DISPOSITION, CONTENT_ID}) left.set(field);
+  }
+  for (int field = 0; field < FIELD_COUNT; field++)
+    for (const string& value : header.values[field])
+      if (left[field]) made.left_fields += string(FIELD_NAMES[field]) + ':' + value + '\n';
+  return serialized(made);
+}
+
+}  // namespace mime

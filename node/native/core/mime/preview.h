@@ -1,0 +1,90 @@
+// The start of a text, without quotes (services/mime/preview.py).
+#pragma once
+
+#include "html.h"
+#include "transfer.h"
+
+namespace mime {
+
+constexpr size_t PREVIEW_MAX_CHARS = 256;
+constexpr size_t ENOUGH_BEFORE_QUOTE_CHARS = 20;
+
+inline bool has_digit(TextView line) {
+  if (std::any_of(line.begin(), line.end(), is_digit)) return true;
+  // No script in these ranges has digits of its own.
+  require(all(line, [](char32_t c) { return c < 0x660 || (c >= 0x2000 && c < 0xa000); }));
+  return false;
+}
+
+inline void drop_announcement(vector<TextView>& kept) {
+  if (kept.empty() || kept.back().back() != ':') return;
+  if (has_digit(kept.back()))
+    kept.pop_back();
+  else if (kept.size() > 1 && has_digit(kept[kept.size() - 2]))
+    kept.resize(kept.size() - 2);
+}
+
+// Whether no more needs to be read.
+inline bool keep_unquoted(TextView text, vector<TextView>& kept) {
+  Bytes line_end = text.find('\n') != NOT_FOUND ? "\n" : "\r";
+  size_t size = 0;
+  bool in_quote = false;
+  for (TextCursor from{text}; !from.at_end(); from.skip(line_end)) {
+    TextCursor line{from.take_until(line_end)};
+    if (line.sees(">")) {
+      if (in_quote) continue;
+      drop_announcement(kept);
+      if (!kept.empty() && size > ENOUGH_BEFORE_QUOTE_CHARS) return true;
+      in_quote = true;
+    } else if (line.sees("-----") || line.sees("_____")) {
+      if (size) return true;
+    } else if (TextView words = stripped(line.rest, is_white); !words.empty()) {
+      in_quote = false;
+      kept.push_back(words);
+      size += words.size();
+      if (size > ENOUGH_CHARS) return true;
+    }
+  }
+  return false;
+}
+
+inline string shortened(const vector<TextView>& lines) {
+  constexpr TextView UNSEEN = U"\xad\x34f\x200b\x200c\x200d\x2060\xfeff";
+  string preview;
+  size_t count = 0;
+  auto add = [&](char32_t c) {
+    if (count++ < PREVIEW_MAX_CHARS) append_utf8(preview, c);
+  };
+  for (TextView line : lines) {
+    bool begins_word = true;
+    for (char32_t c : line) {
+      if (is_white(c)) {
+        begins_word = true;
+      } else if (c && (c < 0x80 || UNSEEN.find(c) == NOT_FOUND)) {
+        if (begins_word && count) add(' ');
+        add(c);
+        begins_word = false;
+      }
+    }
+  }
+  return preview;
+}
+
+inline string preview_of(const Header& part, Bytes charset, bool is_html) {
+  string encoding = split_value(part, TRANSFER_ENCODING).kind;
+  Text text;
+  vector<TextView> kept;
+  for (size_t kib : {is_html ? 8 : 2, is_html ? 64 : 16}) {
+    string content = transfer_decoded(part.body.substr(0, kib * 1024), encoding);
+    require(!is_html || !charset.empty() || !Cursor{content}.skip_past("charset="));
+    kept.clear();
+    text = guessed(content, charset);
+    if (is_html) text = lines_of_html(text);
+    if (keep_unquoted(text, kept) || kib * 1024 >= part.body.size()) break;
+  }
+  if (!kept.empty()) return shortened(kept);
+  std::replace(text.begin(), text.end(), U'>', U' ');  // it is nothing but a quote
+  return shortened({text});
+}
+
+}  // namespace mime

@@ -1,0 +1,59 @@
+// What the recipients of deliveries are told (services/writing/results.py, wire/tokens.py).
+#pragma once
+
+#include "interface.h"
+#include "state/commands.h"
+
+namespace results {
+
+inline string id(char kind, uint64_t number) {
+  constexpr Bytes DIGITS = "0123456789abcdefghijklmnopqrstuv";
+  string text(1, kind);
+  do text.insert(1, 1, DIGITS[number % 32]);
+  while (number /= 32);
+  return text;
+}
+
+// Bit by bit: it is of a few bytes.
+inline uint32_t crc32c(Bytes bytes) {
+  uint32_t crc = ~0u;
+  for (uint8_t byte : bytes) {
+    crc ^= byte;
+    for (int bit = 0; bit < 8; bit++) crc = crc >> 1 ^ (crc & 1 ? 0x82f63b78 : 0);
+  }
+  return ~crc;
+}
+
+inline string state_token(const AccountState& state) {
+  constexpr Bytes LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+  string body, token = "1";
+  for (uint64_t number : {uint64_t(state.restore_epoch), state.creation_index, state.modseq, {}})
+    append_varint(body, number);
+  uint32_t check = crc32c(body);
+  body += {char(check >> 8), char(check)};
+  Cursor bytes{body};
+  for (size_t bit = 0; bit < 8 * body.size(); bit += 6)
+    token += LETTERS[(bytes.peek(bit / 8) << 8 | bytes.peek(bit / 8 + 1)) >> (10 - bit % 8) & 63];
+  return token;
+}
+
+inline RecipientResult result_of(const RecipientReply& answer) {
+  const StoredMessage& stored = answer.message;
+  vector<Membership> places;
+  for (const StoredMembership& each : stored.memberships)
+    places.push_back({id('F', each.mailbox), each.uid_validity, each.uid, each.deleted,
+                      each.saved_ms, each.modseq});
+  std::stable_sort(places.begin(), places.end(),
+                   [](auto& a, auto& b) { return a.mailbox_id < b.mailbox_id; });
+  return {id('M', stored.message), std::move(places), state_token(answer.state),
+          id('B', stored.body.index) + id('-', stored.body.ordinal), id('T', stored.thread)};
+}
+
+inline string of(Bytes reply) {
+  NativeResults made;
+  for (const RecipientReply& answer : parsed<DeliverReply>(reply).recipients)
+    made.results.push_back(answer.refusal ? "" : serialized(result_of(answer)));
+  return serialized(made);
+}
+
+}  // namespace results

@@ -1,0 +1,93 @@
+// One account while a command changes it (mailstore/accounts/account_change.py).
+#pragma once
+
+#include <map>
+#include <set>
+
+#include "commands.h"
+#include "rules.h"
+#include "transaction.h"
+
+struct Context {
+  Transaction& txn;
+  const Command& command;
+  uint64_t entry_index;
+  int64_t now_ms;
+};
+
+class AccountChange {
+ public:
+  Transaction& txn;
+  const Bytes prefix;
+  const int64_t now_ms;
+  AccountRecord record;
+  uint64_t modseq;
+
+  AccountChange(const Context& context, Bytes prefix)
+      : txn(context.txn),
+        prefix(prefix),
+        now_ms(context.now_ms),
+        record(txn.existing<AccountRecord>(keys::account_record(prefix))),
+        modseq(record.modseq) {
+    txn.add(modseq, 1);
+  }
+
+  void changed(ObjectKind object, ChangeKind change, uint64_t number, uint64_t thread = 0) {
+    if (changed_.emplace(object, number).second)
+      changes_.push_back({object, change, number, thread});
+  }
+
+  MailboxRecord read_mailbox(uint32_t number) {
+    auto mailbox = txn.existing<MailboxRecord>(keys::mailbox_record(prefix, number));
+    txn.expect(mailbox.mailbox == number);
+    mailbox.mailbox = number;  // a dry run goes on with it
+    return mailbox;
+  }
+
+  // To change in place. It is written even if nothing changes, as in Python: digests cover that.
+  MailboxRecord& mailbox(uint32_t number) {
+    auto [found, is_new] = mailboxes_.try_emplace(number);
+    if (is_new) found->second = read_mailbox(number);
+    return found->second;
+  }
+
+  MailboxRecord& mailbox_of(const Target& target) {
+    if (!target.role) return mailbox(target.mailbox.value_or(0));
+    Bytes number = txn.get(keys::mailbox_role(prefix, *target.role));
+    txn.expect(number.size() == 4);
+    return mailbox(number.empty() ? INBOX : uint32_t(keys::number_of(number)));
+  }
+
+  void count_keywords(uint32_t mailbox, const vector<Bytes>& keywords, int step) {
+    for (Bytes keyword : keywords) {
+      auto [found, is_new] = keyword_counts_.try_emplace(keys::keyword(prefix, mailbox, keyword));
+      if (is_new) found->second = parsed<CountRecord>(txn.get(found->first)).count;
+      txn.add(found->second, step);
+    }
+  }
+
+  void message_changed(MessageRecord& message) {
+    message.modseq = modseq;
+    changed(MESSAGE, UPDATED, message.message);
+    txn.put(keys::message_record(prefix, message.message), message);
+  }
+
+  AccountState close() {
+    if (!changes_.empty()) {
+      txn.expect(record.trim_due_ms);  // else a chore is to be queued
+      record.modseq = modseq;
+      txn.put(keys::change(prefix, modseq), ChangeRecord{FORMAT, std::move(changes_), now_ms});
+    }
+    txn.put(keys::account_record(prefix), record);
+    for (auto& [number, each] : mailboxes_) txn.put(keys::mailbox_record(prefix, number), each);
+    for (auto& [key, count] : keyword_counts_)
+      count ? txn.put(key, CountRecord{FORMAT, count}) : txn.remove(key);
+    return {record.restore_epoch, record.creation_index, record.modseq};
+  }
+
+ private:
+  std::map<uint32_t, MailboxRecord> mailboxes_;
+  std::map<string, uint64_t> keyword_counts_;
+  std::set<std::pair<ObjectKind, uint64_t>> changed_;
+  vector<ObjectChange> changes_;  // in the order of the first change
+};

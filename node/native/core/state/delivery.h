@@ -1,0 +1,142 @@
+// Deliver and Append (delivery.py, messages.py, threads.py and blobs.py of mailstore/messages).
+#pragma once
+
+#include "memberships.h"
+#include "shard_clock.h"
+
+namespace delivery {
+
+// What a record says of a Deliver or an AppendItem, in whichever account.
+template <class Mail>
+MessageRecord content_of(const Context& context, const Mail& mail, size_t ordinal) {
+  const NewBody& body = mail.body;
+  require(body.ordinal == ordinal && body.sha256.size() == 32);
+  require(std::max(body.size_bytes, body.stored_bytes) <= BODY_MAX_BYTES);
+  require(body.ordinal <= UINT32_MAX - context.command.body_base);
+  MessageRecord message{};
+  message.format = FORMAT;
+  message.body = {context.entry_index, context.command.body_base + body.ordinal};
+  message.size_bytes = body.size_bytes;
+  message.stored_bytes = body.stored_bytes;
+  message.sha256 = body.sha256;
+  message.internal_time_ms = mail.internal_time_ms ? mail.internal_time_ms : context.now_ms;
+  message.derived = mail.derived;
+  message.thread_keys = mail.thread_keys;
+  return message;
+}
+
+inline uint64_t join_thread(AccountChange& account, const MessageRecord& message) {
+  vector<Bytes> seen;
+  vector<string> unknown;
+  uint64_t thread = 0;
+  for (Cursor digests{message.thread_keys}; !digests.at_end();) {
+    Bytes digest = digests.take(8);
+    require(!has(seen, digest) && seen.size() < THREAD_KEYS_MAX);
+    seen.push_back(digest);
+    string key = keys::thread_key(account.prefix, digest);
+    Bytes stored = account.txn.get(key);
+    if (stored.empty()) {
+      unknown.push_back(std::move(key));
+      continue;
+    }
+    auto row = parsed<ThreadKeyRecord>(stored);
+    account.txn.add(row.references, 1);
+    account.txn.put(std::move(key), row);
+    if (!thread) thread = row.thread;
+  }
+  if (!thread) thread = message.message;
+  for (string& key : unknown) account.txn.put(std::move(key), ThreadKeyRecord{FORMAT, thread, 1});
+  return thread;
+}
+
+inline void refer_to_body(AccountChange& account, const MessageRecord& message) {
+  Transaction& txn = account.txn;
+  string key = keys::blob(message.body);
+  auto blob = parsed<BlobRecord>(txn.get_new(key));
+  if (!blob.references) blob = {FORMAT, 0, message.size_bytes, message.stored_bytes, message.sha256};
+  txn.add(blob.references, 1);
+  txn.put(std::move(key), blob);
+  key = keys::blob_access(account.prefix, message.body);
+  uint64_t references = parsed<CountRecord>(txn.get_new(key)).count + 1;
+  txn.put(std::move(key), CountRecord{FORMAT, references});
+}
+
+inline void use_quota(AccountChange& account, uint64_t size_bytes) {
+  AccountRecord& record = account.record;
+  account.txn.add(record.used_bytes, size_bytes);
+  account.txn.add(record.used_messages, 1);
+  require(!record.quota_bytes || record.used_bytes <= record.quota_bytes);
+  require(!record.quota_messages || record.used_messages <= record.quota_messages);
+}
+
+inline vector<MailboxRecord*> resolve(AccountChange& account, const vector<Target>& targets) {
+  if (targets.empty()) return {&account.mailbox(INBOX)};
+  require(targets.size() <= TARGETS_PER_MESSAGE_MAX);
+  vector<MailboxRecord*> found;
+  for (const Target& target : targets) {
+    MailboxRecord* mailbox = &account.mailbox_of(target);
+    if (!has(found, mailbox)) found.push_back(mailbox);
+  }
+  return found;
+}
+
+inline StoredMessage store(AccountChange& account, MessageRecord message,
+                           const vector<MailboxRecord*>& mailboxes, const vector<Bytes>& keywords,
+                           bool deleted) {
+  require_keywords(keywords);
+  use_quota(account, message.size_bytes);
+  message.keywords = keywords;
+  message.message = account.record.next_message;
+  account.txn.add(account.record.next_message, 1);
+  message.created_modseq = message.modseq = account.modseq;
+  message.thread = join_thread(account, message);
+  account.changed(MESSAGE, CREATED, message.message, message.thread);
+  vector<StoredMembership> places;
+  for (MailboxRecord* mailbox : mailboxes) {
+    MembershipRecord place = memberships::join(account, *mailbox, message, deleted);
+    places.push_back(
+        {place.mailbox, mailbox->uid_validity, place.uid, deleted, place.saved_ms, place.modseq});
+  }
+  account.txn.put(keys::message_record(account.prefix, message.message), message);
+  account.txn.put_bytes(keys::thread_member(account.prefix, message.thread, message.message), "");
+  refer_to_body(account, message);
+  return {message.message, message.thread,     message.body,  std::move(places),
+          message.modseq,  message.size_bytes, message.sha256};
+}
+
+inline DeliverReply deliver(const Context& context, const Deliver& asked) {
+  const Command& command = context.command;
+  require(!asked.recipients.empty() && asked.recipients.size() <= RECIPIENTS_PER_DELIVERY_MAX);
+  require(command.body_count == 1);
+  MessageRecord content = content_of(context, asked, 0);
+  DeliverReply reply;
+  for (const DeliverRecipient& to : asked.recipients) {
+    Bytes prefix = context.txn.prefix_of(to.account_id);
+    if (prefix.empty()) continue;
+    AccountChange account(context, prefix);
+    RecipientReply& answer = reply.recipients.emplace_back();
+    answer.message = store(account, content, resolve(account, to.targets), to.keywords, false);
+    answer.state = account.close();
+    Bytes fingerprint = to.fingerprint.empty() ? command.fingerprint : to.fingerprint;
+    shard_clock::remember(context.txn, command.request_id, to.account_id,
+                          {FORMAT, fingerprint, {}, serialized(answer)});
+  }
+  return reply;
+}
+
+inline AppendOutcome append(const Context& context, AccountChange& account, const Append& asked) {
+  require(!asked.items.empty() && asked.items.size() <= MESSAGES_PER_COMMAND_MAX);
+  AppendOutcome outcome;
+  for (const AppendItem& item : asked.items) {
+    vector<MailboxRecord*> mailboxes = resolve(account, item.targets);
+    if (item.uid) {
+      account.txn.expect(mailboxes.size() == 1 && item.uid >= mailboxes.at(0)->uid_next);
+      mailboxes.at(0)->uid_next = item.uid;
+    }
+    MessageRecord content = content_of(context, item, outcome.messages.size());
+    outcome.messages.push_back(store(account, content, mailboxes, item.keywords, item.deleted));
+  }
+  return outcome;
+}
+
+}  // namespace delivery

@@ -1,0 +1,65 @@
+// Runs the commands of a log entry in order, up to the first unusual one (mailstore/machine.py).
+// A command that would be refused is unusual.
+#pragma once
+
+#include "delivery.h"
+#include "keywords.h"
+#include "moves.h"
+
+namespace machine {
+
+inline string run(Transaction& txn, uint64_t index, const Command& command) {
+  Context context{txn, command, index, shard_clock::advance(txn, command.time_ms)};
+  shard_clock::check_request_id(txn, command.request_id, context.now_ms);
+  auto& append = command.append;
+  auto& modify = command.modify_keywords;
+  auto& move = command.move_messages;
+  require(bool(command.deliver) + bool(append) + bool(modify) + bool(move) == 1);
+  Reply reply{};
+  reply.format = FORMAT;
+  if (command.deliver) {
+    reply.deliver = delivery::deliver(context, *command.deliver);
+    return txn.is_dry() ? "" : serialized(reply);
+  }
+  require(command.body_count == (append ? append->items.size() : 0));
+  Bytes account_id = append ? append->account_id : modify ? modify->account_id : move->account_id;
+  Bytes prefix = txn.prefix_of(account_id);
+  if (prefix.empty()) return "";
+  AccountChange account(context, prefix);
+  if (append) reply.append = delivery::append(context, account, *append);
+  if (modify) reply.changed = modify_keywords(account, *modify);
+  if (move) reply.mapped = move_messages(account, *move);
+  reply.state = account.close();
+  string answer = serialized(reply);
+  require(answer.size() <= REPLY_MAX_BYTES);
+  shard_clock::remember(txn, command.request_id, account_id,
+                        {FORMAT, command.fingerprint, answer, {}});
+  return answer;
+}
+
+inline string run_until(const CommandBatch& batch, const NativeRows& given, size_t end) {
+  Transaction txn(given);
+  vector<string> replies;
+  for (size_t at = given.first; at < end; at++) {
+    try {
+      replies.push_back(run(txn, given.index, parsed<Command>(batch.commands.at(at))));
+    } catch (Unusual) {
+      if (txn.is_dry()) break;
+      return run_until(batch, given, at);  // anew, so that nothing is left of this one
+    }
+  }
+  NativeApplied& result = txn.result();
+  if (!txn.is_dry()) {
+    result.whole = replies.size() == batch.commands.size();
+    result.replies = std::move(replies);
+  }
+  return serialized(result);
+}
+
+inline string apply(Bytes payload, Bytes rows) {
+  auto batch = parsed<CommandBatch>(payload);
+  require(batch.format == FORMAT);
+  return run_until(batch, parsed<NativeRows>(rows), batch.commands.size());
+}
+
+}  // namespace machine

@@ -1,0 +1,44 @@
+"""What the recipients of deliveries are told."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from mailraft.internal.v1 import command_pb2
+from mailraft.node.native.library import core
+from mailraft.node.services import convert
+from mailraft.v1 import delivery_pb2 as pb
+from mailraft.wire import errors, tokens
+
+
+def serialized(replies: Sequence[command_pb2.DeliverReply]) -> list[bytes]:
+    """A RecipientResult for each of their recipients, without `served`; empty for a refusal."""
+    made = core.results(b"".join([each.SerializeToString() for each in replies]))
+    if made is not None:
+        return made.results[:]
+    return [
+        b"" if each.HasField("refusal") else accepted(each.message, each.state).SerializeToString()
+        for reply in replies
+        for each in reply.recipients[:]
+    ]
+
+
+def accepted(
+    stored: command_pb2.StoredMessage, state: command_pb2.AccountState
+) -> pb.RecipientResult:
+    result, body = pb.RecipientResult(), stored.body
+    result.message_id = tokens.message_id(stored.message)
+    result.thread_id = tokens.thread_id(stored.thread)
+    result.blob_id = tokens.blob_id(body.index, body.ordinal)
+    result.state = convert.state_token(state)
+    convert.add_memberships(result.memberships, stored.memberships)
+    return result
+
+
+def refuse(results: Iterable[pb.RecipientResult], error: errors.MailraftError) -> None:
+    for result in results:
+        result.Clear()
+        result.code = error.code.value[0]
+        result.reason = error.reason
+        result.message = error.message[:256]
+        result.retry_after_ms = error.retry_after_ms or 0

@@ -1,0 +1,93 @@
+"""Does in Python whatever the native core does in this process, and compares the bytes."""
+
+import os
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from mailraft.internal.v1 import command_pb2
+from mailraft.node.engine import keys
+from mailraft.node.engine.files.checksum import chain_digest
+from mailraft.node.interfaces import Rows
+from mailraft.node.mailstore.machine import MailStateMachine
+from mailraft.node.mailstore.messages import threads
+from mailraft.node.native import library
+from mailraft.node.native.library import core
+from mailraft.node.services.mime import derive
+from mailraft.node.services.writing import results
+
+if "MAILRAFT_TEST_CORE" in os.environ:  # one with sanitizers: make fuzz-native
+    core.load(Path(os.environ["MAILRAFT_TEST_CORE"]))
+    assert not core.why_not
+
+needs_core = pytest.mark.skipif(bool(core.why_not), reason=f"no native core: {core.why_not}")
+NATIVE_ACTIONS = {"deliver", "append", "modify_keywords", "move_messages"}
+
+_apply = MailStateMachine.apply
+
+
+def assert_same(native, python):
+    """Of two Applied."""
+    assert tuple(native.effects) == python.effects, set(native.effects) ^ set(python.effects)
+    assert chain_digest(b"", native.effects) == chain_digest(b"", python.effects)
+    for one, other in zip(native.replies, python.replies, strict=True):
+        assert one.SerializeToString() == other.SerializeToString(), (one, other)
+    if isinstance(native.effects, Rows):
+        accounts = [each for each in python.effects if keys.is_account_record(each.key)]
+        assert list(native.effects.of_accounts()) == accounts
+
+
+def _check_apply(done, machine, view, entry):
+    if not machine._native or not done.replies:
+        return
+    commands = command_pb2.CommandBatch.FromString(entry.payload).commands
+    if isinstance(done.effects, Rows) or NATIVE_ACTIONS & {
+        c.WhichOneof("action") for c in commands
+    }:
+        assert_same(done, _apply(MailStateMachine(native=False), view, entry))
+
+
+def _check_derive(begun, _core, raw):
+    right, made = derive.derive(raw), derive.completed(begun, raw)
+    assert made.SerializeToString() == right.SerializeToString(), (made, right)
+    if derive.is_complete(begun):
+        assert begun.derived == right.SerializeToString()
+        assert list(map(threads.key_of, begun.thread_ids)) == threads.keys_of(right)
+
+
+def _check_results(made, _core, reply):
+    answers = command_pb2.DeliverReply.FromString(reply).recipients
+    for result, answer in zip(made.results, answers, strict=True):
+        right = results.accepted(answer.message, answer.state).SerializeToString()
+        assert result == (b"" if answer.HasField("refusal") else right)
+
+
+@contextmanager
+def compared():
+    """A difference is raised where it is found, and again at the end: a node may have caught it."""
+    differences = []
+
+    def checked(function, check):
+        def call(*arguments):
+            made = function(*arguments)
+            try:
+                if made is not None and not core.why_not:
+                    check(made, *arguments)
+            except Exception as error:
+                differences.append(error)
+                raise
+            return made
+
+        return call
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(library.log, "error", differences.append)
+        for owner, name, check in (
+            (MailStateMachine, "apply", _check_apply),
+            (library.Core, "derive", _check_derive),
+            (library.Core, "results", _check_results),
+        ):
+            patch.setattr(owner, name, checked(getattr(owner, name), check))
+        yield
+    assert not differences, f"the native core differs from Python: {differences[0]!r}"

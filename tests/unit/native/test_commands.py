@@ -1,0 +1,213 @@
+"""The native core does to the state what Python does. tests/conftest.py compares each entry."""
+
+import random
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+from google.protobuf.message import DecodeError
+
+import fuzzing
+from apply_driver import ApplyDriver
+from both_cores import NATIVE_ACTIONS, needs_core
+from mailbox_driver import DAY_MS, START_MS, CreateAccount, CreateMailbox, SetQuota, request_id
+from mailraft.internal.v1 import command_pb2 as pb
+from mailraft.internal.v1 import record_pb2
+from mailraft.node.engine import keys
+from mailraft.node.interfaces import Entry, EntryKind, Proposal, Put
+from mailraft.node.mailstore import native_run, rules
+from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.errors import UnknownFormatError
+from mailraft.node.mailstore.machine import MailStateMachine
+from mailraft.node.native.library import core
+
+pytestmark = [needs_core, pytest.mark.timeout(120 + fuzzing.inputs() // 10)]
+
+ACCOUNTS = ("ann", "bob", "çé")
+
+
+class Shard:
+    """Three accounts with three mailboxes each, and commands for them by chance."""
+
+    def __init__(self, rng):
+        self.rng, self.now_ms, self.requests, self.index = rng, START_MS, 1_000, 100
+        mail = ApplyDriver()
+        for name in ACCOUNTS:
+            mail.run(CreateAccount(name), CreateMailbox(name, "A"), CreateMailbox(name, "B"))
+        mail.run(SetQuota("bob", quota_messages=rng.choice((9, 99)), quota_bytes=1_000_000))
+        self.view = mail.view
+
+    def mostly(self, usual, *rare):
+        return self.rng.choice(rare) if self.rng.randrange(60) == 0 else usual
+
+    def some(self, values, most):
+        return self.rng.sample(values, self.rng.randrange(most + 1))
+
+    def keywords(self):
+        usual = sorted(self.some(["$flagged", "$seen", "a", "b", "c"], 2))
+        return self.mostly(
+            usual, ["B", "a"], ["a", "a"], ["b a d"], [f"k{n:03}" for n in range(128)]
+        )
+
+    def target(self):
+        usual = self.rng.choice(({"mailbox": 1}, {"mailbox": 2}, {"mailbox": 3}, {"role": 1}))
+        return self.mostly(usual, {"mailbox": 9}, {"role": 4}, {})
+
+    def place(self):
+        targets = [self.target() for _ in range(self.rng.randrange(3))]
+        return {"targets": targets, "keywords": self.keywords()}
+
+    def mail(self, ordinal):
+        size = self.mostly(self.rng.choice((0, 128, 70_000)), 1 << 40, (1 << 40) + 1)
+        body = {"ordinal": ordinal, "size_bytes": size, "stored_bytes": 9, "sha256": b"s" * 32}
+        return {
+            "body": body,
+            "internal_time_ms": self.rng.choice((0, 0, START_MS, -1, -(2**63), 2**63 - 1)),
+            "derived": self.rng.choice((b"", b"d" * 300)),
+            "thread_keys": self.mostly(self.some(range(250, 270), 3), [1, 1], range(33)),
+        }
+
+    def uids(self, account, mailbox, ranges):
+        stored = self.view.get(keys.mailbox_record(prefix_of(account), mailbox)) or b""
+        validity = record_pb2.MailboxRecord.FromString(stored).uid_validity
+        return {"uids": {"mailbox": mailbox, "uid_validity": validity, "ranges": ranges}}
+
+    def action(self):
+        rng, name = self.rng, self.mostly(self.rng.choice(ACCOUNTS), "nobody")
+        kind = self.mostly(rng.choice(sorted(NATIVE_ACTIONS)), "expunge_messages", "copy_messages")
+        if kind == "deliver":
+            names = [name, *self.some([each for each in ACCOUNTS if each != name], 2)]
+            to = [{"account_id": each, **self.place()} for each in self.mostly(names, names * 2)]
+            return kind, {"recipients": to, **self.mail(0)}
+        if kind == "append":
+            items = [self.mail(n) | self.place() for n in range(rng.randrange(1, 4))]
+            items[0].update(deleted=rng.random() < 0.3, uid=self.mostly(0, 1, 50, 2**32 - 2))
+            return kind, {"account_id": name, "items": items}
+        by_uid, mailbox = rng.random() < 0.5, rng.randrange(1, 4)
+        ranges = sorted(rng.sample([*range(1, 12), 2**32 - 1], rng.choice((2, 4))))
+        chosen = (
+            self.uids(name, mailbox, ranges) if by_uid else {"messages": self.some(range(20), 4)}
+        )
+        action = {"account_id": name, "messages": chosen}
+        if kind == "move_messages":
+            action.update(source=mailbox, target=self.target())
+        elif kind == "modify_keywords":
+            change = {"add": self.keywords(), "remove": self.keywords()}
+            action.update(rng.choice((change, {"replace": True, "keywords": self.keywords()})))
+            action["deleted"] = rng.choice((None, True, False)) if by_uid else None
+            action["unchanged_since"] = rng.choice((None, None, 0, rng.randrange(40)))
+        return kind, action
+
+    def proposal(self, kind, action):
+        self.requests += 1
+        command = pb.Command(time_ms=self.now_ms, fingerprint=b"f", **{kind: action})
+        command.request_id = request_id(self.requests, self.now_ms)
+        return Proposal(command, (b"",) * (len(command.append.items) + (kind == "deliver")))
+
+    def any_proposal(self):
+        self.now_ms += self.mostly(self.rng.randrange(-1, 2), DAY_MS)
+        made = self.proposal(*self.action())
+        old, future = (request_id(1, self.now_ms + days * DAY_MS) for days in (-8, 1))
+        made.command.request_id = self.mostly(made.command.request_id, b"", old, future)
+        if self.rng.randrange(8) == 0:
+            action = getattr(made.command, made.command.WhichOneof("action"))
+            fuzzing.altered(self.rng, action)
+        return made
+
+    def entry(self, *proposals):
+        self.index += 1
+        return Entry(self.index, 1, EntryKind.COMMAND, MailStateMachine().encode(proposals)[0])
+
+    def apply(self, entry):
+        """How many of its first commands the native core ran."""
+        done = native_run.run(self.view, entry)
+        self.view.apply(MailStateMachine().apply(self.view, entry).effects)
+        return len(done.replies) if done else 0
+
+
+def test_histories():
+    """Usual and unusual commands, mixed in entries and repeated."""
+    rng, native = random.Random(fuzzing.seed()), Counter()
+    for _ in range(fuzzing.inputs() // 100):
+        shard = Shard(rng)
+        for _ in range(30):
+            proposals = [shard.any_proposal() for _ in range(rng.choice((1, 1, 3, 8)))]
+            count = shard.apply(shard.entry(*shard.mostly(proposals, proposals * 2)))
+            native.update(each.command.WhichOneof("action") for each in proposals[:count])
+    print(f"commands that the native core ran: {dict(native)}")
+    assert all(native[each] > fuzzing.inputs() // 50 for each in NATIVE_ACTIONS)
+
+
+def lived_in():
+    """A shard with mail, and entries that it has not seen."""
+    shard = Shard(random.Random(fuzzing.seed()))
+    for _ in range(60):
+        shard.apply(shard.entry(shard.any_proposal()))
+    return shard, [shard.entry(shard.proposal(*shard.action())) for _ in range(60)]
+
+
+def test_damaged_entries():
+    """What Python cannot read, the native core does not run."""
+    shard, entries = lived_in()
+
+    def feed(payload):
+        native_run.run(shard.view, entry := Entry(999, 1, EntryKind.COMMAND, payload))
+        with suppress(DecodeError, UnknownFormatError):
+            commands = pb.CommandBatch.FromString(payload).commands
+            if any(each.body_count > 9 or each.body_base > 99 for each in commands):
+                return  # only the proposer sets them, and Python would look for each body
+        with suppress(DecodeError, UnknownFormatError):
+            MailStateMachine().apply(shard.view, entry)
+
+    fuzzing.run("entries", [each.payload for each in entries], feed)
+
+
+def test_damaged_rows():
+    """They make it neither crash nor fail."""
+    shard, entries = lived_in()
+    rows = list(shard.view.scan(b"", b"\xff\xff\xff"))
+    ran = 0
+    for _ in range(fuzzing.inputs() // 4):
+        chosen = shard.rng.sample(rows, len(rows) // 20)
+        shard.view.apply([Put(key, fuzzing.changed(shard.rng, [value])) for key, value in chosen])
+        done = native_run.run(shard.view, shard.rng.choice(entries))
+        ran += bool(done and done.whole)
+        shard.view.apply([Put(*row) for row in chosen])
+    assert 0 < ran < fuzzing.inputs() // 4
+
+
+def test_the_most_that_a_command_takes():
+    """A selection of more UIDs ends behind 1,000, also behind a gap."""
+    shard, most = Shard(random.Random(1)), rules.MESSAGES_PER_COMMAND_MAX
+    items = [{"body": {"ordinal": n, "sha256": bytes(32)}} for n in range(most // 2 + 1)]
+    everything = {"messages": shard.uids("ann", 1, [1, 2**32 - 1])}
+    for kind, action in (
+        *[("append", {"items": items})] * 2,
+        ("modify_keywords", {**everything, "add": ["$seen"]}),
+        *[("move_messages", {**everything, "target": {"mailbox": 2}})] * 2,
+    ):
+        assert shard.apply(shard.entry(shard.proposal(kind, {"account_id": "ann", **action})))
+
+
+def test_an_unusual_command_goes_to_python_alone(monkeypatch):
+    """Those before and behind it are native."""
+    shard, ran, run = Shard(random.Random(1)), [], native_run.run
+    monkeypatch.setattr(native_run, "run", lambda *given: ran.append(run(*given)) or ran[-1])
+    body = {"sha256": bytes(32)}
+    proposals = [
+        shard.proposal("deliver", {"body": body, "recipients": [{"account_id": name}]})
+        for name in ("ann", "nobody", "ann", "bob")
+    ]
+    MailStateMachine().apply(shard.view, shard.entry(*proposals))
+    assert [len(each.replies) for each in ran] == [1, 2]
+
+
+def test_results():
+    """Ids and states are spelt as in Python, whatever the numbers."""
+    stored = {"message": 5, "memberships": [{"mailbox": 2}, {"mailbox": 32}], "body": {"index": 9}}
+    seed = pb.DeliverReply(recipients=[{"message": stored, "state": {"modseq": 7}}])
+
+    def feed(reply):
+        assert len(core.results(reply.SerializeToString()).results) == len(reply.recipients)
+
+    fuzzing.run_messages("results", [seed], feed)
