@@ -499,6 +499,10 @@ class Replica:
                 for waiting in waiters:
                     waiting.fail(self.not_leader())
             self._queue.close_settled(placed.times.applied_s)
+        # Terms never fall along a log: what an earlier term placed further on can never commit. Its
+        # callers must not wait until other writes happen to reach that index.
+        for stale in [each for each in self._placed.values() if each.term < entry.term]:
+            self.discarded(stale.token)
         self._tell_applied()
         effects = done.effects
         for listener in tuple(self._listeners):

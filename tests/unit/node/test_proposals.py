@@ -198,6 +198,21 @@ async def test_a_repeated_request_joins_the_first() -> None:
     calls[0].cancel()
 
 
+async def test_an_entry_behind_the_log_of_a_new_leader_is_given_up() -> None:
+    """At once, though no write reaches its index; and who asks again does not join it."""
+    replica = leader()
+    [call] = await proposed(replica, [request()])
+    replica.placed(replica.next_entry().token, 15, 1)
+    replica.lead(Leadership(8, 2))
+    replica.applied(Entry(11, 2, EntryKind.NOOP), Applied(()))
+    with pytest.raises(errors.NotLeaderError):
+        await call
+    replica.lead(Leadership(7, 3, leading=True))
+    [again] = await proposed(replica, [request()])
+    assert replica.commands_waiting == 1
+    again.cancel()
+
+
 async def test_another_caller_s_patience_is_its_own() -> None:
     """The first gives up, and who asked again still gets the answer."""
     replica = leader()
