@@ -249,6 +249,12 @@ class Group:
             if node_of(node.id) in self._peers.up and node not in self.raft.connected_nodes:
                 self._connect(node)
 
+    def waits_for_peers(self) -> bool:
+        """Whether what has reached the own disk leads to nothing but acknowledgements."""
+        if self.raft.role == LEADER:
+            return self.raft.quorum_index() <= self.raft.commit_index
+        return self.raft.leader_node is not None and not self.journal.amnesic
+
     def due_s(self) -> float:
         """When this replica wants a turn although nothing reaches it before."""
         if self.reads.pending or self.transfers.pending:

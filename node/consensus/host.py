@@ -135,6 +135,28 @@ class Host:
             self._guard(group, self._advance, group)
         return self._ready()
 
+    def flushed(
+        self, now: float, durable: int
+    ) -> list[tuple[NodeNumber, raft_pb2.ExchangeRequest]] | None:
+        """Between two turns: the frames that waited for this flush, if that is all that follows
+        from it. None: a turn is due, and sends them.
+        """
+        surroundings.enter(now, self._chance, self._flush_s)
+        self._on_durable(durable)
+        if all(group.waits_for_peers() for group in self._touched.values()):
+            return self._frames()
+        return None
+
+    def can_wait(self, frame: raft_pb2.ExchangeRequest) -> bool:
+        """Whether a frame needs no turn of its own: it acknowledges what is committed already."""
+        for envelope in frame.envelopes:
+            led, reply = self._led(envelope.group), envelope.append_reply
+            if led is None or not reply.success or led.transfers.pending or led.reads.pending:
+                return False
+            if not led.followers.is_settled_by(envelope.from_replica, reply.match_index):
+                return False
+        return not (frame.HasField("heartbeat") or frame.HasField("heartbeat_ack"))
+
     def _touch(self, group: Group) -> None:
         """It gets its turn at the end of this step."""
         self._touched[group.id] = group

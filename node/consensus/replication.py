@@ -223,6 +223,13 @@ class Followers:
         """Match indexes start at 0, where a log starts at its base."""
         return max(self._raft.match_index[node], self._raft.journal.base_index) + 1
 
+    def is_settled_by(self, replica: int, match_index: int) -> bool:
+        """Whether nothing is to be committed or sent at once when a follower acknowledges this."""
+        progress = self._progress.get(Node(replica))
+        if progress is None or (progress.commit_due_s or 0.0) <= surroundings.now:
+            return False
+        return match_index == self._raft.commit_index == self._raft.journal.last_index
+
     def all_caught_up(self) -> bool:
         """Every connected follower holds the whole log and knows that it is committed."""
         raft = self._raft
@@ -312,7 +319,7 @@ class Followers:
             next_index[node] = entries[-1].index + 1
             if progress.probing:
                 return
-        if progress.waiting_since is None and (progress.probing or self._owes_commit(progress)):
+        if (progress.probing or self._owes_commit(progress)) and progress.waiting_since is None:
             self._send_append(node, progress, [])
 
     def _send_append(self, node: Node, progress: Progress, entries: Sequence[Entry]) -> None:

@@ -48,12 +48,14 @@ class Generations:
     def retire(self, group: GroupId, generation: int) -> None:
         self._retired.append((group, generation))
 
+    @property
+    def has_retired(self) -> bool:
+        return bool(self._retired)
+
     def drop_unread(self, batch: Batch) -> bool:
         """Remove what is no longer read; a scan that has begun is pinned and goes on. True if any
         is.
         """
-        if not self._retired:
-            return False
         unread = [key for key in self._retired if key not in self._views]
         self._retired = [key for key in self._retired if key in self._views]
         for group, generation in unread:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend
@@ -30,7 +30,9 @@ class GroupState:
         return keys.state_prefix(self.group, self.birth.generation)
 
     def copy(self) -> GroupState:
-        return replace(self)
+        return GroupState(
+            self.group, self.birth, self.hard_state, self.last_index, self.applied, self.marks
+        )
 
 
 def newborn(group: GroupId, birth: GroupBirth) -> GroupState:

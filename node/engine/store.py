@@ -321,7 +321,7 @@ class Store:
             if before.generation != state.birth.generation:
                 failpoints.hit("snapshot.after_flip")
                 self._generations.retire(group, before.generation)
-            elif before.base != state.birth.base:
+            elif before is not state.birth and before.base != state.birth.base:
                 failpoints.hit("compaction.after")
         return sequence
 
@@ -358,6 +358,8 @@ class Store:
 
     def drop_retired(self) -> None:
         """Remove generations that are live no more, once their last view is gone."""
+        if not self._generations.has_retired:
+            return
         batch = self._backend.batch()
         if self._generations.drop_unread(batch):
             failpoints.hit("snapshot.before_drop")

@@ -121,7 +121,7 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
                 if frame.HasField("heartbeat"):
                     beat = frame.heartbeat
                     self._clocks.heard(hello.from_node, beat.wall_ms, beat.agreed_ms)
-                self._runtime.submit(Received(hello.from_node, session, frame))
+                self._runtime.receive(Received(hello.from_node, session, frame))
         finally:
             self._open.discard(handler)
         return raft_pb2.ExchangeResponse()

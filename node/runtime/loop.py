@@ -14,9 +14,10 @@ import math
 import statistics
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.consensus.host import Host
@@ -32,6 +33,7 @@ from mailraft.node.consensus.messages import (
     ReadReady,
     ReadRefused,
     Ready,
+    Received,
     Rejected,
     Retire,
     SnapshotArrived,
@@ -71,6 +73,13 @@ def now_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+def _send_all(send: Send, frames: Iterable[tuple[int, raft_pb2.ExchangeRequest]]) -> None:
+    for peer, frame in frames:
+        failpoints.hit("send.before")
+        send(peer, frame)
+        failpoints.hit("send.after")
+
+
 class Runtime:
     """Owns the store, consensus and replicas of a node. All but flushes run on one event loop."""
 
@@ -98,7 +107,9 @@ class Runtime:
         self._written = 0
         self._durable = 0
         self._stopping = False
+        self._has_work = False  # a turn was asked for since the last
         self._wakes_s = math.inf  # when a turn comes that was asked for before the next tick
+        self._alarm: asyncio.TimerHandle | None = None
         self.traces, self._flushes = EntryTraces(host.node), Flushes()
         self._applier = Applier(
             store, self.traces, now_s, self._due.set, self._applied, host.remove_group
@@ -116,6 +127,14 @@ class Runtime:
             self._room.clear()
         self.wake()
 
+    def receive(self, received: Received) -> None:
+        """As submit(). The acknowledgement of a slower follower goes with the next turn."""
+        is_urgent = self._disk_watchers or len(self._inbox) >= INBOX_EVENTS_MAX - 1
+        if is_urgent or not self.host.can_wait(received.frame):
+            self.submit(received)
+        else:
+            self._inbox.append(received)
+
     async def room(self) -> None:
         """Wait until the inbox takes more: what reads from a peer calls this between frames."""
         await self._room.wait()
@@ -124,6 +143,7 @@ class Runtime:
         """There is work. It waits for a flush under way, and goes with the rest; but what others
         can do without this node's disk must not wait for it when it is slow.
         """
+        self._has_work = True
         if self._flush is None or self.flush_waits_s > FLUSH_PATIENCE_S:
             self._due.set()
 
@@ -135,6 +155,7 @@ class Runtime:
     def watch_disks(self, group: GroupId) -> None:
         """Call the replica's on_durable after each turn, until it answers False."""
         self._disk_watchers[group] = None
+        self.wake()  # what it waits for may be in the inbox
 
     async def transfer(self, group: GroupId, target: ReplicaId = 0, *, deadline_s: float) -> bool:
         """Hand leadership of a group to another replica; 0: to the one that is furthest ahead.
@@ -241,12 +262,10 @@ class Runtime:
             await self._due.wait()
             self._due.clear()
             ready = self._step()
+            self._begin_flush(send)
             for wanted in ready.snapshots_wanted:
                 send_snapshot(wanted)
-            for peer, frame in ready.messages:
-                failpoints.hit("send.before")
-                send(peer, frame)
-                failpoints.hit("send.after")
+            _send_all(send, ready.messages)
             self._notify_replicas(ready)
             self._notify_durable()
             for committed in ready.committed:
@@ -280,7 +299,8 @@ class Runtime:
         self._disk.shutdown(wait=True)
 
     def _step(self) -> Ready:
-        """Have consensus take in what has come, write what it wants written, begin a flush."""
+        """Have consensus take in what has come, write what it wants written."""
+        self._has_work = False
         self._collect_flush()
         self._do_between()
         inbox, self._inbox = self._inbox, []
@@ -291,7 +311,6 @@ class Runtime:
         if ready.writes:
             self.store.write(ready.writes)
             self._written = ready.sequence
-        self._begin_flush()
         self._take_snapshots(ready)
         if self.traces:
             self.traces.attach(ready.outcomes, ready.messages)
@@ -307,10 +326,14 @@ class Runtime:
 
     def _wake_at(self, at_s: float) -> None:
         """Before the next tick, if that comes later."""
-        if at_s < self._wakes_s:
-            self._wakes_s = at_s
+        if at_s == self._wakes_s:
+            return
+        self._wakes_s = at_s
+        if self._alarm is not None:
+            self._alarm.cancel()
+        if at_s < math.inf:
             loop = asyncio.get_running_loop()
-            loop.call_later(max(0.0, at_s - now_s()), self._wake_on_time)
+            self._alarm = loop.call_later(max(0.0, at_s - now_s()), self._wake_on_time)
 
     def _wake_on_time(self) -> None:
         self._wakes_s = math.inf
@@ -410,7 +433,7 @@ class Runtime:
 
     # ---- flushing --------------------------------------------------------------------------------
 
-    def _begin_flush(self) -> None:
+    def _begin_flush(self, send: Send) -> None:
         """One flush at a time; it makes durable whatever was written before it began."""
         if self._flush is not None:
             return
@@ -420,8 +443,25 @@ class Runtime:
         self._flush_covers, self._flush_began_s = self._written, now_s()
         loop = asyncio.get_running_loop()
         self._flush = loop.run_in_executor(self._disk, self._sync)
-        self._flush.add_done_callback(lambda _: self._due.set())
-        loop.call_later(FLUSH_PATIENCE_S, self._lose_patience)
+        patience = loop.call_later(FLUSH_PATIENCE_S, self._lose_patience)
+        self._flush.add_done_callback(partial(self._end_flush, send, patience))
+
+    def _end_flush(
+        self, send: Send, patience: asyncio.TimerHandle, flush: asyncio.Future[int]
+    ) -> None:
+        """Where nothing else waits, acknowledgements leave without a turn of consensus."""
+        patience.cancel()
+        waits = self._has_work or self._asking or self._disk_watchers or self._stopping
+        if not waits and flush is self._flush and self._written == self._flush_covers:
+            if flush.cancelled() or flush.exception() is not None:
+                self._due.set()  # the turn raises it
+                return
+            self._collect_flush()
+            frames = self.host.flushed(now_s(), self._durable)
+            if frames is not None:
+                _send_all(send, frames)
+                return
+        self._due.set()
 
     def _lose_patience(self) -> None:
         if self.flush_waits_s >= FLUSH_PATIENCE_S and (self._inbox or self._asking):

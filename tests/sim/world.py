@@ -427,8 +427,14 @@ class World:
                 return
             node.disk.flush(upto)
             node.flushing, node.durable = False, covers
-            if not node.stopped:
+            if node.stopped:
+                return
+            is_idle = not node.inbox and covers == node.flush_wanted  # as the runtime decides
+            frames = node.host.flushed(self._clock(node), covers) if is_idle else None
+            if frames is None:
                 self._step(node)
+            for peer, frame in frames or ():
+                self._send(node.number, peer, frame)
 
         self.after(self.chance.uniform(*self.flush_s), done)
 

@@ -8,6 +8,8 @@ import inspect
 from collections.abc import Iterator
 from types import CodeType, FunctionType, ModuleType
 
+from mailraft.node.native.library import core
+
 
 @contextlib.contextmanager
 def mutated(module_name: str, *changes: tuple[str, str]) -> Iterator[None]:
@@ -22,11 +24,13 @@ def mutated(module_name: str, *changes: tuple[str, str]) -> Iterator[None]:
     compiled = compile(source, f"<{module_name}>", "exec")
     codes = {code.co_qualname: code for code in _codes(compiled)}
     before = [(function, function.__code__) for function in _functions(module, module)]
+    why_not, core.why_not = core.why_not, "it would go round the mutant"
     try:
         for function, _ in before:
             function.__code__ = codes.get(function.__qualname__, function.__code__)
         yield
     finally:
+        core.why_not = why_not
         for function, code in before:
             function.__code__ = code
 
