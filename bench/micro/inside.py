@@ -101,11 +101,9 @@ class _Shards:
     def settle(self, command: object) -> None:
         """It says what it needs to."""
 
-    async def propose(
-        self, _command: object, _bodies: Sequence[bytes], *, deadline_s: float
-    ) -> Committed:
+    async def propose_all(self, asked: Sequence[Proposal], *, deadline_s: float) -> list[Committed]:
         assert deadline_s
-        return Committed(self._answer, 7)
+        return [Committed(self._answer, 7) for _ in asked]
 
 
 async def proposals() -> list[list[Proposal]]:

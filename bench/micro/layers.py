@@ -7,8 +7,8 @@ about what a delivery costs the machine, and a layer that gets slower says so by
 from __future__ import annotations
 
 import tempfile
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Protocol
 
@@ -16,12 +16,39 @@ from bench.micro import seeing
 from bench.micro.inside import Apply, Consensus, Engine, Handler, Prepare, new_store, proposals
 from bench.micro.outside import Client, RouterHop, rpc
 from bench.micro.work import BATCH
+from mailraft.node.engine.store import Store
+from mailraft.node.native.library import core
 
 
 class Layer(Protocol):
     """One layer. `run` does a part of its work and answers how many deliveries that were."""
 
     async def run(self) -> int: ...
+
+
+# These are measured with the native core, if there is one, and without it.
+NATIVE_LAYERS = ("prepare", "handler", "apply", "engine")
+
+
+@contextmanager
+def _core_off() -> Iterator[None]:
+    why_not, core.why_not = core.why_not, "it is measured without"
+    try:
+        yield
+    finally:
+        core.why_not = why_not
+
+
+class _InPython:
+    """A layer as it runs where no compiler was."""
+
+    def __init__(self, make: Callable[[], Layer]) -> None:
+        with _core_off():
+            self._layer = make()
+
+    async def run(self) -> int:
+        with _core_off():
+            return await self._layer.run()
 
 
 @asynccontextmanager
@@ -33,13 +60,23 @@ async def layers() -> AsyncIterator[dict[str, Layer]]:
         made: dict[str, Layer] = {"client": Client(), "router hop": RouterHop()}
         made["rpc, 1 a call"] = await stack.enter_async_context(rpc(1))
         made[f"rpc, {BATCH} a call"] = await stack.enter_async_context(rpc(BATCH))
-        made["prepare"], made["handler"] = Prepare(), Handler()
+
+        def store() -> Store:
+            opened = new_store(folder / str(len(made)))
+            stack.callback(opened.close)
+            return opened
+
+        def both_ways(name: str, make: Callable[[], Layer]) -> None:
+            if not core.why_not:
+                made[name] = make()
+            made[f"{name}, Python"] = _InPython(make)
+
+        both_ways("prepare", Prepare)
+        both_ways("handler", Handler)
         consensus = Consensus(folder, batches)
         stack.callback(consensus.close)
         made["consensus"] = consensus
-        for name, kind in (("apply", Apply), ("engine", Engine)):
-            store = new_store(folder / name)
-            stack.callback(store.close)
-            made[name] = kind(store, batches)
+        both_ways("apply", lambda: Apply(store(), batches))
+        both_ways("engine", lambda: Engine(store(), batches))
         made.update(seeing.layers())
         yield made

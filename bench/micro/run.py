@@ -15,8 +15,9 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
-from bench.micro.layers import Layer, layers
+from bench.micro.layers import NATIVE_LAYERS, Layer, layers
 from bench.micro.reference import reference
+from mailraft.node.native.library import core
 
 RECORDED = Path(__file__).with_name("recorded.json")
 ROUNDS = 12
@@ -74,6 +75,13 @@ def table(measured: dict[str, float], recorded: dict[str, float]) -> str:
     return "\n".join(lines)
 
 
+def recorded_costs() -> dict[str, float]:
+    """Of the layers that can be measured here."""
+    missing = NATIVE_LAYERS if core.why_not else ()
+    costs = json.loads(RECORDED.read_text())
+    return {name: cost for name, cost in costs.items() if name not in missing}
+
+
 async def _measured() -> dict[str, float]:
     async with layers() as found:
         return await measure(found)
@@ -87,7 +95,11 @@ def main(arguments: Sequence[str]) -> int:
         "--record", action="store_true", help="write bench/micro/recorded.json anew"
     )
     options = parser.parse_args(arguments)
-    recorded: dict[str, float] = json.loads(RECORDED.read_text()) if RECORDED.exists() else {}
+    if core.why_not:
+        if options.record:
+            parser.error(f"--record needs the native core: {core.why_not}")
+        print(f"the native core is not measured: {core.why_not}")
+    recorded = recorded_costs()
     measured = asyncio.run(_measured())
     print(table(measured, recorded))
     if options.record:

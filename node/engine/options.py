@@ -141,5 +141,8 @@ def _state(cache: Cache, options: StoreOptions) -> Options:
     family.set_bottommost_compression_options(
         _WINDOW_BITS, _USUAL, 0, _STATE_DICTIONARY_BYTES, True
     )
+    # Most rows that a delivery looks for are not there: its request_id, its message id.
+    family.set_memtable_prefix_bloom_ratio(0.02)
+    family.set_memtable_whole_key_filtering(True)
     family.set_bottommost_zstd_max_train_bytes(100 * _STATE_DICTIONARY_BYTES, True)
     return family

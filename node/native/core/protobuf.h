@@ -152,9 +152,9 @@ Message parsed(Bytes bytes) {
 }
 
 template <class Message>
-string serialized(Message&& message) {
+string serialized(Message&& message, size_t expected_bytes = 128) {
   Writer writer;
-  writer.out.reserve(96);
+  writer.out.reserve(expected_bytes);
   message.fields(writer);
   return std::move(writer.out);
 }

@@ -33,7 +33,7 @@ class AccountChange {
   }
 
   void changed(ObjectKind object, ChangeKind change, uint64_t number, uint64_t thread = 0) {
-    if (changed_.emplace(object, number).second)
+    if (!txn.is_dry() && changed_.emplace(object, number).second)
       changes_.push_back({object, change, number, thread});
   }
 
@@ -60,8 +60,9 @@ class AccountChange {
 
   void count_keywords(uint32_t mailbox, const vector<Bytes>& keywords, int step) {
     for (Bytes keyword : keywords) {
-      auto [found, is_new] = keyword_counts_.try_emplace(keys::keyword(prefix, mailbox, keyword));
-      if (is_new) found->second = parsed<CountRecord>(txn.get(found->first)).count;
+      auto [found, is_new] = keyword_counts_.try_emplace({mailbox, keyword});
+      if (is_new)
+        found->second = parsed<CountRecord>(txn.get(keys::keyword(prefix, mailbox, keyword))).count;
       txn.add(found->second, step);
     }
   }
@@ -80,14 +81,16 @@ class AccountChange {
     }
     txn.put(keys::account_record(prefix), record);
     for (auto& [number, each] : mailboxes_) txn.put(keys::mailbox_record(prefix, number), each);
-    for (auto& [key, count] : keyword_counts_)
+    for (auto& [of, count] : keyword_counts_) {
+      Key key = keys::keyword(prefix, of.first, of.second);
       count ? txn.put(key, CountRecord{FORMAT, count}) : txn.remove(key);
+    }
     return {record.restore_epoch, record.creation_index, record.modseq};
   }
 
  private:
   std::map<uint32_t, MailboxRecord> mailboxes_;
-  std::map<string, uint64_t> keyword_counts_;
+  std::map<std::pair<uint32_t, Bytes>, uint64_t> keyword_counts_;
   std::set<std::pair<ObjectKind, uint64_t>> changed_;
   vector<ObjectChange> changes_;  // in the order of the first change
 };

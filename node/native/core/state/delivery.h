@@ -26,39 +26,39 @@ MessageRecord content_of(const Context& context, const Mail& mail, size_t ordina
 }
 
 inline uint64_t join_thread(AccountChange& account, const MessageRecord& message) {
-  vector<Bytes> seen;
-  vector<string> unknown;
+  vector<Bytes> seen, unknown;
   uint64_t thread = 0;
   for (Cursor digests{message.thread_keys}; !digests.at_end();) {
     Bytes digest = digests.take(8);
     require(!has(seen, digest) && seen.size() < THREAD_KEYS_MAX);
     seen.push_back(digest);
-    string key = keys::thread_key(account.prefix, digest);
+    Key key = keys::thread_key(account.prefix, digest);
     Bytes stored = account.txn.get(key);
     if (stored.empty()) {
-      unknown.push_back(std::move(key));
+      unknown.push_back(digest);
       continue;
     }
     auto row = parsed<ThreadKeyRecord>(stored);
     account.txn.add(row.references, 1);
-    account.txn.put(std::move(key), row);
+    account.txn.put(key, row);
     if (!thread) thread = row.thread;
   }
   if (!thread) thread = message.message;
-  for (string& key : unknown) account.txn.put(std::move(key), ThreadKeyRecord{FORMAT, thread, 1});
+  for (Bytes digest : unknown)
+    account.txn.put(keys::thread_key(account.prefix, digest), ThreadKeyRecord{FORMAT, thread, 1});
   return thread;
 }
 
 inline void refer_to_body(AccountChange& account, const MessageRecord& message) {
   Transaction& txn = account.txn;
-  string key = keys::blob(message.body);
+  Key key = keys::blob(message.body);
   auto blob = parsed<BlobRecord>(txn.get_new(key));
   if (!blob.references) blob = {FORMAT, 0, message.size_bytes, message.stored_bytes, message.sha256};
   txn.add(blob.references, 1);
-  txn.put(std::move(key), blob);
+  txn.put(key, blob);
   key = keys::blob_access(account.prefix, message.body);
   uint64_t references = parsed<CountRecord>(txn.get_new(key)).count + 1;
-  txn.put(std::move(key), CountRecord{FORMAT, references});
+  txn.put(key, CountRecord{FORMAT, references});
 }
 
 inline void use_quota(AccountChange& account, uint64_t size_bytes) {

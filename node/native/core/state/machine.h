@@ -53,7 +53,7 @@ inline string run_until(const CommandBatch& batch, const NativeRows& given, size
     result.whole = replies.size() == batch.commands.size();
     result.replies = std::move(replies);
   }
-  return serialized(result);
+  return serialized(result, 5 * result.digest_input.size() / 2);
 }
 
 inline string apply(Bytes payload, Bytes rows) {

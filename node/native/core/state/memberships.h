@@ -47,7 +47,7 @@ inline MembershipRecord join(AccountChange& account, MailboxRecord& mailbox, Mes
   count(account, message, place, 1);
   if (!account.txn.is_dry()) {  // it would only take time
     Bytes prefix = account.prefix;
-    string target = keys::target(message.message);
+    Key target = keys::target(message.message);
     int64_t time_ms = message.internal_time_ms;
     account.txn.put_bytes(keys::uid(prefix, place.mailbox, place.uid), target);
     account.txn.put_bytes(keys::received(prefix, place.mailbox, time_ms, place.uid), target);

@@ -43,7 +43,7 @@ inline Selected by_uid(AccountChange& account, const UidSelection& asked) {
     uint32_t first = asked.ranges[at], last = asked.ranges[at + 1];
     for (uint32_t uid = first; uid <= last && uid < mailbox.uid_next; uid++) {
       require(++lookups <= LOOKUPS_MAX);
-      string key = keys::uid(account.prefix, asked.mailbox, uid);
+      Key key = keys::uid(account.prefix, asked.mailbox, uid);
       Bytes target = txn.get(key);
       if (txn.is_wanted(key) && ++wanted > MESSAGES_PER_COMMAND_MAX) return selected;
       if (target.empty()) continue;

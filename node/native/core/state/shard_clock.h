@@ -31,13 +31,13 @@ inline void check_request_id(Transaction& txn, Bytes request_id, int64_t now_ms)
 inline void remember(Transaction& txn, Bytes request_id, Bytes account_id, RequestRecord answer) {
   if (request_id.empty()) return;
   uint32_t bucket = uint32_t(time_of(request_id) / REQUEST_BUCKET_MS);
-  string key = keys::request(bucket, request_id, account_id);
+  Key key = keys::request(bucket, request_id, account_id);
   auto clock = txn.existing<ClockRecord>(keys::shard_clock());
   auto requests = parsed<CountRecord>(txn.get(keys::request_count(bucket)));
   txn.expect(txn.get(key).empty() && clock.request_count < REQUESTS_PER_SHARD_MAX);
   txn.add(clock.request_count, 1);
   txn.add(requests.count, 1);
-  txn.put(std::move(key), answer);
+  txn.put(key, answer);
   txn.put(keys::shard_clock(), clock);
   txn.put(keys::request_count(bucket), CountRecord{FORMAT, requests.count});
 }

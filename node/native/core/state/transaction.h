@@ -5,7 +5,7 @@
 // nothing has a result.
 #pragma once
 
-#include <deque>
+#include <memory_resource>
 #include <unordered_map>
 
 #include "../interface.h"
@@ -41,10 +41,10 @@ class Transaction {
   }
 
   // Empty if there is none: no row that is read has an empty value.
-  Bytes get(string key) {
+  Bytes get(Bytes key) {
     auto found = rows_.find(key);
     if (found != rows_.end()) return found->second.value;
-    Bytes kept = keep(std::move(key));
+    Bytes kept = keep(key);
     rows_[kept].wanted = true;
     want(keys::is_read_often(kept) ? result_.wanted_hot_keys : result_.wanted_keys, kept);
     return {};
@@ -53,28 +53,31 @@ class Transaction {
   bool is_wanted(Bytes key) const { return rows_.at(key).wanted; }
 
   // Of a row that no earlier entry can have written.
-  Bytes get_new(const string& key) {
+  Bytes get_new(Bytes key) {
     return continues_entry_ || rows_.count(key) ? get(key) : Bytes();
   }
 
   template <class Record>
-  Record existing(string key) {
-    Bytes value = get(std::move(key));
+  Record existing(Bytes key) {
+    Bytes value = get(key);
     expect(!value.empty());
     return parsed<Record>(value);
   }
 
-  void put_bytes(string key, string value) {
-    if (!is_dry_) rows_[keep(std::move(key))] = {keep(std::move(value)), PUT, false};
+  void put_bytes(Bytes key, Bytes value) {
+    if (!is_dry_) rows_[keep(key)] = {keep(value), PUT, false};
   }
 
   template <class Record>
-  void put(string key, Record&& record) {
-    if (!is_dry_) put_bytes(std::move(key), serialized(record));
+  void put(Bytes key, Record&& record) {
+    if (is_dry_) return;
+    writer_.out.clear();
+    record.fields(writer_);
+    put_bytes(key, writer_.out);
   }
 
-  void remove(string key) {
-    if (!is_dry_) rows_[keep(std::move(key))] = {{}, DELETE, false};
+  void remove(Bytes key) {
+    if (!is_dry_) rows_[keep(key)] = {{}, DELETE, false};
   }
 
   // What is wanted, or else what was written. It points into this transaction.
@@ -84,6 +87,7 @@ class Transaction {
     for (const auto& [key, row] : rows_)
       if (row.effect) written.emplace_back(key, &row);
     std::sort(written.begin(), written.end(), [](auto& a, auto& b) { return a.first < b.first; });
+    result_.digest_input.reserve(kept_bytes_ + 9 * written.size());
     for (auto [key, row] : written) {
       result_.digest_input += char(row->effect);
       digest(key);
@@ -107,7 +111,11 @@ class Transaction {
     bool wanted;
   };
 
-  Bytes keep(string bytes) { return kept_.emplace_back(std::move(bytes)); }
+  Bytes keep(Bytes bytes) {
+    auto* kept = static_cast<char*>(memory_.allocate(bytes.size(), 1));
+    kept_bytes_ += bytes.size();
+    return {kept, bytes.copy(kept, bytes.size())};
+  }
 
   void want(vector<Bytes>& wanted, Bytes what) {
     wanted.push_back(what);
@@ -115,13 +123,17 @@ class Transaction {
   }
 
   void digest(Bytes part) {
-    for (int shift = 0; shift < 32; shift += 8) result_.digest_input += char(part.size() >> shift);
+    size_t size = part.size();
+    result_.digest_input += {char(size), char(size >> 8), char(size >> 16), char(size >> 24)};
     result_.digest_input += part;
   }
 
-  std::deque<string> kept_;  // what keys, values and parsed records point into
-  std::unordered_map<Bytes, Row> rows_;
-  std::unordered_map<Bytes, Bytes> prefixes_;
+  // What keys, values and parsed records point into.
+  std::pmr::monotonic_buffer_resource memory_{16 * 1024};
+  size_t kept_bytes_ = 0;
+  Writer writer_;
+  std::pmr::unordered_map<Bytes, Row> rows_{&memory_};
+  std::pmr::unordered_map<Bytes, Bytes> prefixes_{&memory_};
   NativeApplied result_{};
   bool continues_entry_, is_dry_ = false;
 };
