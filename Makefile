@@ -165,6 +165,19 @@ fuzz: $(VENV) ## feed decoders near misses: INPUTS=how many each, SEED0=where ch
 	@MAILRAFT_FUZZ_INPUTS=$(INPUTS) MAILRAFT_FUZZ_SEED=$(SEED0) \
 		$(BIN)/python -m pytest tests/unit/project/test_fuzz.py --numprocesses $(WORKERS) -rP
 
+build/libcore-sanitized.so: $(CORE_SOURCES)
+	@mkdir -p build
+	$(CXX) -std=c++17 -O1 -g1 -Wall -Wextra -fPIC -shared -D_GLIBCXX_ASSERTIONS \
+		-fsanitize=address,undefined -fno-sanitize-recover=all $(CORE)/core.cpp -o $@
+
+# Python itself has no sanitizer: it is loaded first, and the leaks of Python are not looked for.
+.PHONY: fuzz-native
+fuzz-native: $(VENV) build/libcore-sanitized.so ## the native core beside Python, under GCC's sanitizers: INPUTS, SEED0
+	@LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
+		ASAN_OPTIONS=detect_leaks=0 MAILRAFT_TEST_CORE=build/libcore-sanitized.so \
+		MAILRAFT_FUZZ_INPUTS=$(INPUTS) MAILRAFT_FUZZ_SEED=$(SEED0) \
+		$(BIN)/python -m pytest tests/unit/native --quiet -s
+
 .PHONY: roundtrip
 roundtrip: $(VENV) ## import, export and import again the mail of CORPUS on a cluster, bytes compared
 	@MAILRAFT_ROUNDTRIP_CORPUS="$${CORPUS:+$$(realpath "$$CORPUS")}" \

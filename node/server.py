@@ -67,7 +67,7 @@ from mailraft.node.repair.scrub import BYTES_PER_S, Scrub
 from mailraft.node.replica.quorum_reads import Position
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.hosting import Hosting
-from mailraft.node.runtime.housekeeper import Housekeeper
+from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.snapshot_receiver import SnapshotReceiver
 from mailraft.node.runtime.snapshot_sender import SnapshotSender
@@ -466,8 +466,12 @@ class NodeServer:
         return self._clocks.stamp_ms()
 
     def settle(self, command: command_pb2.Command) -> None:
-        if self.cluster.feature_level >= feature_levels.UNDELETE_WINDOW:
+        level = self.cluster.feature_level
+        if level >= feature_levels.UNDELETE_WINDOW:
             command.undelete_window_ms = self.policy().undelete_window_ms
+        is_step = command.WhichOneof("action") in ("do_chore", "delete_mailbox")
+        if is_step and level >= feature_levels.SMALL_STEPS:
+            command.step_messages = STEP_MESSAGES
 
     def admit(self, replica: Replica, command: command_pb2.Command) -> None:
         members = self._runtime.host.configuration(replica.group)

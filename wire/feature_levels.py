@@ -30,6 +30,8 @@ SEARCH_PLACES = 3
 DERIVE_AGAIN = 3
 # A mailbox takes over the UIDs of one on another server.
 KEPT_UIDS = 3
+# Commands say how large a step of upkeep is.
+SMALL_STEPS = 3
 # The version that each came with.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0"})
 
@@ -55,6 +57,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.UpdateMailbox.uid_validity": KEPT_UIDS,
         "mailraft.internal.v1.UpdateMailbox.uid_next": KEPT_UIDS,
         "mailraft.internal.v1.AppendItem.uid": KEPT_UIDS,
+        "mailraft.internal.v1.Command.step_messages": SMALL_STEPS,
     }
 )
 # What is new and needs no level: why.

@@ -93,7 +93,9 @@ class MailStateMachine:
 def _run(txn: Transaction, index: int, command: command_pb2.Command) -> command_pb2.Reply:
     now_ms = shard_clock.advance(txn, command.time_ms)
     window_ms = command.undelete_window_ms or rules.UNDELETE_WINDOW_DEFAULT_MS
-    context = Context(txn, index, now_ms, command.body_base, command.body_count, window_ms)
+    most = rules.MESSAGES_PER_COMMAND_MAX
+    step = min(command.step_messages or most, most)
+    context = Context(txn, index, now_ms, command.body_base, command.body_count, window_ms, step)
     try:
         reply = _handle(context, command)
     except Refused as refused:

@@ -208,3 +208,4 @@ class Context(NamedTuple):
     body_base: int
     body_count: int
     undelete_window_ms: int  # where account and mailbox do not say
+    step_messages: int  # that one step of upkeep takes at most

@@ -27,7 +27,7 @@ def messages_of(command: object) -> int:
     if action == "append":
         return len(command.append.items)
     if action in _UNCOUNTED:
-        return MESSAGES_PER_COMMAND_MAX
+        return command.step_messages or MESSAGES_PER_COMMAND_MAX
     selected = getattr(getattr(command, action), "messages", None)
     if not isinstance(selected, command_pb2.Selection):
         return 1

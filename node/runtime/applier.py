@@ -35,7 +35,7 @@ from mailraft.node.runtime.entry_traces import EntryTraces
 log = logging.getLogger(__name__)
 
 # An entry that touches more messages is computed on a thread: it takes 20 to 200 ms.
-INLINE_MESSAGES_MAX = 200
+INLINE_MESSAGES_MAX = 256
 # How soon that thread lets the loop go on, which has many short things to do; and else.
 SWITCH_S, USUAL_SWITCH_S = 0.0005, sys.getswitchinterval()
 

@@ -18,7 +18,7 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import open_account, state_of
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.messages import blobs, uploads
-from mailraft.node.mailstore.transaction import Context, Transaction
+from mailraft.node.mailstore.transaction import Context
 from mailraft.node.mailstore.upkeep import chores
 from mailraft.v1 import error_pb2
 
@@ -44,17 +44,17 @@ def delete(context: Context, command: command_pb2.DeleteAccount) -> command_pb2.
     state = state_of(record)
     context.txn.put(keys.tombstone(prefix), tombstone)
     context.txn.delete(keys.account_record(prefix))
-    if clear(context.txn, prefix, context.now_ms):
+    if clear(context, prefix):
         chores.enqueue(context.txn, chores.NOW, chores.CLEAR_ACCOUNT, prefix)
     return command_pb2.Reply(format=rules.FORMAT, deleted=command_pb2.DeleteOutcome(), state=state)
 
 
-def clear(txn: Transaction, prefix: bytes, now_ms: int) -> bool:
-    """Gives back what at most 1,000 messages of a deleted account refer to; whether there are more.
+def clear(context: Context, prefix: bytes) -> bool:
+    """Gives back what a step of messages of a deleted account refer to; whether there are more.
 
     Chores of the account that are still queued find no account, and go by themselves.
     """
-    left = rules.MESSAGES_PER_COMMAND_MAX
+    txn, now_ms, left = context.txn, context.now_ms, context.step_messages
     start = keys.message_record(prefix)
     for key, value in islice(txn.scan(start, keys.after(start[:-8])), left):
         message = record_pb2.MessageRecord.FromString(value)

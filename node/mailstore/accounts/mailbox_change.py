@@ -174,21 +174,23 @@ def delete(context: Context, command: command_pb2.DeleteMailbox) -> command_pb2.
     account.record.mailbox_count -= 1
     account.record.doomed_mailboxes += 1
     account.destroyed(_MAILBOX, mailbox.mailbox)
-    if clear(account, mailbox.mailbox):
+    most = rules.MESSAGES_PER_COMMAND_MAX
+    step = most if mailbox.total_messages <= most else context.step_messages
+    if clear(account, mailbox.mailbox, step):
         chores.enqueue(context.txn, chores.NOW, chores.CLEAR_MAILBOX, prefix, mailbox.mailbox)
     state = account.close()
     return command_pb2.Reply(format=rules.FORMAT, deleted=command_pb2.DeleteOutcome(), state=state)
 
 
-def clear(account: AccountChange, number: int) -> bool:
-    """Takes messages out of a deleted mailbox, at most 1,000; whether there are more.
+def clear(account: AccountChange, number: int, most: int) -> bool:
+    """Takes messages out of a deleted mailbox, at most so many; whether there are more.
 
     Its counters and change rows are not kept up: no call can ask for them.
     """
     txn, prefix = account.txn, account.prefix
     start = keys.uid_mailbox(prefix, number)
     for count, (_, value) in enumerate(txn.scan(start, keys.after(start))):
-        if count >= rules.MESSAGES_PER_COMMAND_MAX:
+        if count >= most:
             return True
         _clear_one(account, number, int(keys.U64.unpack(value)[0]))
     changes_rows.forget(txn, prefix, number)

@@ -133,14 +133,14 @@ def _let_go(account: AccountChange, message: record_pb2.MessageRecord) -> None:
 
 
 def forget(account: AccountChange, due_ms: int) -> bool:
-    """Lets go of what can be undeleted no more: at most 1,000; whether there is more.
+    """Lets go of what can be undeleted no more, a step of it; whether there is more.
 
     Nothing that a reader sees changes, so it takes no MODSEQ.
     """
     last_ms = min(due_ms, account.context.now_ms)
     start, end = keys.expires(account.prefix), keys.expires(account.prefix, last_ms + 1)
     for count, (key, _) in enumerate(account.txn.scan(start, end)):
-        if count >= rules.MESSAGES_PER_COMMAND_MAX:
+        if count >= account.context.step_messages:
             return True
         row = expunged_row(account.txn, account.prefix, keys.message_of(key))
         assert row is not None, "an expiry row of a message that is not kept"

@@ -16,7 +16,7 @@ from mailraft.node.mailstore.accounts.account_change import AccountChange, prefi
 from mailraft.node.mailstore.errors import bad_field
 from mailraft.node.mailstore.messages import expunge, uploads
 from mailraft.node.mailstore.queries import changes_rows
-from mailraft.node.mailstore.transaction import Context, Transaction
+from mailraft.node.mailstore.transaction import Context
 from mailraft.node.mailstore.upkeep import chores, retention
 
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
@@ -35,7 +35,7 @@ def do(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
         return reply
     context.txn.delete(key)  # a step may put it back for another time
     if asked.kind == chores.CLEAR_ACCOUNT:
-        reply.chore.more = _clear_account(context.txn, prefix, context.now_ms)
+        reply.chore.more = _clear_account(context, prefix)
     elif context.txn.get(keys.account_record(prefix)) is not None:
         account = AccountChange(context, prefix)
         reply.chore.more = _STEPS[asked.kind](account, asked)
@@ -45,17 +45,17 @@ def do(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
     return reply
 
 
-def _clear_account(txn: Transaction, prefix: bytes, now_ms: int) -> bool:
-    tombstone = txn.read(keys.tombstone(prefix), record_pb2.AccountTombstone)
+def _clear_account(context: Context, prefix: bytes) -> bool:
+    tombstone = context.txn.read(keys.tombstone(prefix), record_pb2.AccountTombstone)
     if tombstone is None or not tombstone.clearing:
         return False
-    return account_delete.clear(txn, prefix, now_ms)
+    return account_delete.clear(context, prefix)
 
 
 def _clear_mailbox(account: AccountChange, asked: command_pb2.DoChore) -> bool:
     if account.txn.get(keys.doomed_mailbox(account.prefix, asked.number)) is None:
         return False
-    return mailbox_change.clear(account, asked.number)
+    return mailbox_change.clear(account, asked.number, account.context.step_messages)
 
 
 def _trim_changes(account: AccountChange, due_ms: int) -> bool:

@@ -57,7 +57,7 @@ def apply(account: AccountChange, number: int, due_ms: int) -> bool:
         too_old = rule.expunge_after_ms and place.saved_ms + rule.expunge_after_ms <= now_ms
         if not (too_old or count < surplus):
             break
-        if count >= rules.MESSAGES_PER_COMMAND_MAX:
+        if count >= account.context.step_messages:
             return True
         expunge.take_out(account, Selected(message, uid, place))
     _schedule(account, mailbox, now_ms + rules.RETENTION_PERIOD_MS)

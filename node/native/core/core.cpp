@@ -15,6 +15,13 @@ struct Output {
   string* owner;  // for mailraft_free
 };
 
+// The address sanitizer knows the bounds of a copy exactly, and not those within Python's memory.
+#ifdef __SANITIZE_ADDRESS__
+#define INPUT(first, size) Bytes(size ? vector<char>(first, first + size).data() : "", size)
+#else
+#define INPUT(first, size) Bytes(first, size)
+#endif
+
 template <class Work>
 static Output output_of(Work work) noexcept {
   try {
@@ -31,15 +38,15 @@ static Output output_of(Work work) noexcept {
 extern "C" {
 
 Output mailraft_apply(const char* payload, size_t size, const char* rows, size_t rows_size) {
-  return output_of([=] { return machine::apply({payload, size}, {rows, rows_size}); });
+  return output_of([=] { return machine::apply(INPUT(payload, size), INPUT(rows, rows_size)); });
 }
 
 Output mailraft_derive(const char* raw, size_t size) {
-  return output_of([=] { return mime::derive({raw, size}); });
+  return output_of([=] { return mime::derive(INPUT(raw, size)); });
 }
 
 Output mailraft_results(const char* reply, size_t size) {
-  return output_of([=] { return results::of({reply, size}); });
+  return output_of([=] { return results::of(INPUT(reply, size)); });
 }
 
 void mailraft_free(string* owner) { delete owner; }

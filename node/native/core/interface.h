@@ -42,14 +42,15 @@ struct RecipientResult {
 };
 
 struct Address {
-  Bytes name, mailbox, host;
+  string name;
+  Bytes mailbox, host;
   FIELDS((1, name)(2, mailbox)(3, host))
 };
 
 struct Envelope {
   Bytes date;
   optional<int64_t> sent_time_ms;
-  Bytes subject;
+  string subject;
   vector<Address> from, sender, reply_to, to, cc, bcc;
   vector<Bytes> in_reply_to;
   Bytes message_id;

@@ -137,12 +137,10 @@ async def propose(
 
 def admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Call) -> None:
     """Gives commands of one kind the time and the cluster's settings. Raises DiskFullError."""
-    common = command_pb2.Command()
-    common.time_ms = call.node.stamp_ms()
-    call.node.settle(common)
-    fields = common.SerializeToString()
+    time_ms = call.node.stamp_ms()
     for command in commands:
-        command.MergeFromString(fields)
+        command.time_ms = time_ms
+        call.node.settle(command)
     if replica.leadership.leading:  # else the error names the leader
         call.node.admit(replica, commands[0])
 

@@ -20,13 +20,19 @@ def words(text):
     return text.encode("utf-8", "surrogateescape").split(b"|")
 
 
-SIGNS = words(" |\t|,|;|\"|\\|<|>|(|)|@|:|=|[|]|/|-|*|0|a|é|\u212a|\n |\r|\x1c|'s |=?utf-8?q?x?=")
+SIGNS = words(
+    " |\t|,|;|\"|\\|<|>|(|)|@|:|=|[|]|/|-|*|?|?=|=?|_|0|a|é|\u212a|\n |\r|\x1c|'s |=?utf-8?q?x?="
+)
 ADDRESSES = words('ann@a.org|Ann B <k@b>|"B, A" <b@c>, c@d|<x@y>|d@e (Dee)|all: a@b;|')
+ENCODED = words(
+    "=?UTF-8?B?w6k=?= =?utf-8?b?w6lh?=|=?iso-8859-1?Q?=E9_a?= b =?utf-8?q?=C3=A9?=|=?utf-8?q??="
+)
+ADDRESSES += [each + b" <e@f>" for each in ENCODED]
 IDS = words("<1@a>|<1@a> <2@b>,<3@c>|<K@b>|<1@a>; from ann@a.org on Monday|1@a|Your message <k@b>")
 FIELDS = {
     **dict.fromkeys(words("From|TO|Cc|Bcc|Sender|Reply-To"), ADDRESSES),
     **dict.fromkeys(words("Message-ID|In-Reply-To|References"), IDS),
-    b"Subject": [b"one two", b"s" * 2_048],
+    b"Subject": [b"one two", b"s" * 2_048, *ENCODED],
     b"Date": words(
         "Tue, 2 Mar 2010 09:41:07 +0100 (CET)|31 feb 1900 23:59:60 -0399|1 Jan 1970 00:00 GMT"
     ),

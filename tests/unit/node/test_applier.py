@@ -11,9 +11,10 @@ import pytest
 from mailraft.node.interfaces import Applied, Entry, EntryKind, View
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.replica.commands import messages_in
-from mailraft.node.runtime.applier import INLINE_MESSAGES_MAX
+from mailraft.node.runtime import applier
 from three_nodes import all_up, until
 
+INLINE_MESSAGES_MAX = 200  # so that one append is a large command
 MAIL = b"Subject: one\r\n\r\n1\r\n"
 
 
@@ -28,6 +29,7 @@ async def test_a_busy_leader_stays(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calls: int, messages: int, apply_s: float
 ) -> None:
     """Its heartbeats go out while it applies for far longer than an election timeout."""
+    monkeypatch.setattr(applier, "INLINE_MESSAGES_MAX", INLINE_MESSAGES_MAX)
     apply = MailStateMachine.apply
 
     def slow(machine: MailStateMachine, view: View, entry: Entry) -> Applied:

@@ -43,6 +43,12 @@ inline char32_t next_of_utf8(Cursor& from) {
   return c;
 }
 
+inline Text from_utf8(Bytes content) {
+  Text text;
+  for (Cursor from{content}; !from.at_end();) text += next_of_utf8(from);
+  return text;
+}
+
 inline void append_utf8(string& out, char32_t c) {
   int more = c < 0x80 ? 0 : c < 0x800 ? 1 : c < 0x10000 ? 2 : 3;
   out += char(more ? 0xff80 >> more | c >> 6 * more : c);
@@ -58,8 +64,7 @@ inline Text guessed(Bytes content, Bytes charset) {
     return from_cp1252(content);
   }
   require(is_utf8);
-  Text text;
-  for (Cursor from{content}; !from.at_end();) text += next_of_utf8(from);
+  Text text = from_utf8(content);
   bool none_was_utf8 = all(text, [](char32_t c) { return c < 0x80 || (c >= 0xfffd && c <= 0xffff); });
   return none_was_utf8 && text.find(REPLACEMENT) != NOT_FOUND ? from_cp1252(content) : text;
 }

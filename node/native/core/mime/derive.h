@@ -18,7 +18,7 @@ constexpr size_t SUBJECT_MAX_BYTES = 2'048;
 inline bool read_field(Field field, const vector<string>& values, Derived& derived) {
   Bytes value = values.at(0);
   if (values.size() > 1 || value.size() > FIELD_MAX_BYTES) return false;
-  if (!all(value, is_printable) || contains(value, "=?")) return false;
+  if (!all(value, is_printable)) return false;
   value = stripped(value, is_blank);
   Envelope& envelope = derived.envelope;
   if (field <= BCC) {
@@ -28,8 +28,9 @@ inline bool read_field(Field field, const vector<string>& values, Derived& deriv
     if (!addresses) return false;
     *lists.at(field) = std::move(*addresses);
   } else if (field == SUBJECT) {
-    if (value.size() > SUBJECT_MAX_BYTES) return false;
-    envelope.subject = value;
+    auto subject = decoded(value);
+    if (!subject || subject->size() > SUBJECT_MAX_BYTES) return false;
+    envelope.subject = *subject;
   } else if (field == DATE) {
     envelope.sent_time_ms = time_ms_of(value);
     if (!envelope.sent_time_ms) return false;

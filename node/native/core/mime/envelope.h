@@ -3,6 +3,7 @@
 #pragma once
 
 #include "../interface.h"
+#include "encoded_words.h"
 
 namespace mime {
 
@@ -27,10 +28,10 @@ inline optional<vector<Address>> addresses_of(Bytes value) {
       address.name = stripped(named.take_until(ENDS_NAME), is_blank);
     }
     bool in_brackets = named.skip("<");
-    if (in_brackets)
-      from = named;
-    else
-      address.name = {};
+    optional<string> name = in_brackets ? decoded(address.name) : "";
+    if (!name || (!in_brackets && from.sees("=?"))) return {};
+    address.name = *name;
+    if (in_brackets) from = named;
     address.mailbox = from.take_until(ENDS_ATOM);
     if (address.mailbox.empty() || !from.skip("@")) return {};
     address.host = from.take_until(ENDS_ATOM);
@@ -39,7 +40,7 @@ inline optional<vector<Address>> addresses_of(Bytes value) {
     if (!in_brackets && from.skip("(")) {
       address.name = stripped(from.take_until("\"()\\"), is_blank);
       if (!from.skip(")") || !from.at_end() || !found.empty()) return {};
-      if (contains(value, "[") || value.size() > PART_MAX_CHARS) return {};
+      if (contains(value, "[") || contains(value, "=?") || value.size() > PART_MAX_CHARS) return {};
     }
     if (!from.at_end() && !from.skip(",")) return {};
     size_t longest = std::max({address.name.size(), address.mailbox.size(), address.host.size()});
@@ -60,7 +61,7 @@ inline optional<vector<Bytes>> ids_of(Bytes value) {
     from.take_while([](char32_t c) { return is_blank(c) || c == ','; });
   }
   if (found.empty() || found.size() > IDS_MAX) return {};
-  if (from.sees("'") || contains(from.rest, "<")) return {};
+  if (from.sees("'") || contains(from.rest, "<") || contains(value, "=?")) return {};
   return found;
 }
 

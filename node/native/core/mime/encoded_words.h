@@ -1,0 +1,39 @@
+// Encoded words that keep to RFC 2047, in UTF-8 or Latin-1 (services/mime/encoded_words.py).
+#pragma once
+
+#include "charsets.h"
+#include "transfer.h"
+
+namespace mime {
+
+// Behind its =?
+inline Text encoded_word(Cursor& from) {
+  bool is_utf8 = from.skip("utf-8?");
+  require(is_utf8 || from.skip("iso-8859-1?") || from.skip("windows-1252?"));
+  bool is_base64 = from.skip("b?");
+  require(is_base64 || from.skip("q?"));
+  string content(from.take_until("? \t"));
+  require(from.skip("?=") && !is_hex(from.peek()) && !from.sees("?"));
+  if (!is_base64) std::replace(content.begin(), content.end(), '_', ' ');
+  content = is_base64 ? from_base64(content) : from_quoted_printable(content);
+  Text text = is_utf8 ? from_utf8(content) : from_cp1252(content);
+  require(all(text, [](char32_t c) { return c >= ' ' && c != 0xfeff && c != REPLACEMENT; }));
+  return text;
+}
+
+// Of printable ASCII.
+inline optional<string> decoded(Bytes value) try {
+  string text;
+  for (Cursor from{value};;) {
+    Bytes gap = from.take(std::min(from.rest.find("=?"), from.rest.size()));
+    if (!from.skip("=?")) return text += gap;
+    require(!contains(gap, "?"));
+    bool is_between_words = gap.data() != value.data() && all(gap, is_blank);
+    if (!is_between_words) text += gap;
+    for (char32_t c : encoded_word(from)) append_utf8(text, c);
+  }
+} catch (Unusual) {
+  return {};
+}
+
+}  // namespace mime
