@@ -41,7 +41,7 @@ class StateView:
         """These were written. Whoever writes rows of the state has to say so."""
         kept = self._kept
         if isinstance(effects, Rows):
-            for key in kept.keys() & effects.put.keys():
+            for key in kept.keys() & effects.put.keys():  # tidy: a plain dict
                 kept[key] = effects.put[key]
             for key in effects.deleted:
                 kept.pop(key, None)

@@ -133,7 +133,8 @@ def _apply(batch: Batch, state: GroupState, write: ApplyWrite) -> None:
         state.marks = (*state.marks, state.applied)[-MARKS_MAX:]
     effects, prefix = write.effects, state.state_prefix
     if isinstance(effects, Rows):
-        batch.put_all(keys.STATE, [prefix + key for key in effects.put], effects.put.values())
+        values = effects.put.values()  # tidy: a plain dict
+        batch.put_all(keys.STATE, [prefix + key for key in effects.put], values)
         for key in effects.deleted:
             batch.delete(keys.STATE, prefix + key)
     else:

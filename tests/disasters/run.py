@@ -16,6 +16,7 @@ from tests.disasters.histories import Outcome, draw_plan, run
 from tests.disasters.history import Kind
 from tests.disasters.shrink import shrink
 from tests.disasters.steps import EVENTS
+from tests.support import both_cores
 
 CHUNK = 10
 
@@ -45,7 +46,8 @@ class Sums:
 def outcomes(seeds: Iterable[int]) -> list[Outcome]:
     """Of the histories of these seeds, in a process that says nothing itself."""
     logging.disable(logging.CRITICAL)
-    return [run(draw_plan(seed)) for seed in seeds]
+    with both_cores.compared():
+        return [run(draw_plan(seed)) for seed in seeds]
 
 
 def story(outcome: Outcome) -> str:

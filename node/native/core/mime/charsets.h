@@ -65,7 +65,8 @@ inline Text guessed(Bytes content, Bytes charset) {
   }
   require(is_utf8);
   Text text = from_utf8(content);
-  bool none_was_utf8 = all(text, [](char32_t c) { return c < 0x80 || (c >= 0xfffd && c <= 0xffff); });
+  bool none_was_utf8 =
+      all(text, [](char32_t c) { return c < 0x80 || (c >= 0xfffd && c <= 0xffff); });
   return none_was_utf8 && text.find(REPLACEMENT) != NOT_FOUND ? from_cp1252(content) : text;
 }
 

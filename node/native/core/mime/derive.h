@@ -56,7 +56,8 @@ inline bool may_answer_a_person(const Header& header, const Derived& derived) {
   string people;
   for (int field = FROM; field <= BCC; field++)
     for (const string& value : header.values[field]) people += lowered(value) + ' ';
-  return !all(answered_ids(derived), [&](Bytes id) { return index_of(people, lowered(id), 0) == NOT_FOUND; });
+  auto is_nobody = [&](Bytes id) { return index_of(people, lowered(id), 0) == NOT_FOUND; };
+  return !all(answered_ids(derived), is_nobody);
 }
 
 inline vector<Bytes> thread_ids(const Derived& derived) {

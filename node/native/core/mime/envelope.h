@@ -81,7 +81,8 @@ inline optional<int64_t> time_ms_of(Bytes value) {
     is_common &= fewest <= digits.size() && digits.size() <= most;
     return is_common ? std::stoi(string(digits)) : 0;
   };
-  if (size_t letters = from.take_while(is_letter).size()) is_common &= letters == 3 && from.skip(",");
+  if (size_t letters = from.take_while(is_letter).size())
+    is_common &= letters == 3 && from.skip(",");
   from.take_while(is_blank);
   int day = number(1, 2);
   blanks();

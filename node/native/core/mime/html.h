@@ -30,7 +30,8 @@ inline char32_t entity(TextCursor& from) {
 
 inline Text unescaped(TextView escaped) {
   Text text;
-  for (TextCursor from{escaped}; text += from.take_until("&"), from.skip("&");) text += entity(from);
+  for (TextCursor from{escaped}; text += from.take_until("&"), from.skip("&");)
+    text += entity(from);
   return text;
 }
 

@@ -53,7 +53,8 @@ inline void refer_to_body(AccountChange& account, const MessageRecord& message) 
   Transaction& txn = account.txn;
   Key key = keys::blob(message.body);
   auto blob = parsed<BlobRecord>(txn.get_new(key));
-  if (!blob.references) blob = {FORMAT, 0, message.size_bytes, message.stored_bytes, message.sha256};
+  if (!blob.references)
+    blob = {FORMAT, 0, message.size_bytes, message.stored_bytes, message.sha256};
   txn.add(blob.references, 1);
   txn.put(key, blob);
   key = keys::blob_access(account.prefix, message.body);

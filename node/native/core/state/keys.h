@@ -24,7 +24,8 @@ class Key {
   template <class Number, class = std::enable_if_t<std::is_integral_v<Number>>>
   void append(Number number) {
     char digits[sizeof(Number)];
-    for (size_t at = sizeof(Number); at--; number = uint64_t(number) >> 8) digits[at] = char(number);
+    for (size_t at = sizeof(Number); at--; number = uint64_t(number) >> 8)
+      digits[at] = char(number);
     append({digits, sizeof(Number)});
   }
 

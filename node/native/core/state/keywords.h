@@ -6,7 +6,8 @@
 inline vector<Bytes> keywords_after(const ModifyKeywords& asked, const MessageRecord& message) {
   if (asked.replace) return asked.keywords;
   vector<Bytes> kept = without(message.keywords, asked.remove), after;
-  std::set_union(kept.begin(), kept.end(), asked.add.begin(), asked.add.end(), back_inserter(after));
+  std::set_union(kept.begin(), kept.end(), asked.add.begin(), asked.add.end(),
+                 back_inserter(after));
   require(after.size() <= KEYWORDS_PER_MESSAGE_MAX);
   return after;
 }

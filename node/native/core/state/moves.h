@@ -6,7 +6,8 @@
 inline MapOutcome move_messages(AccountChange& account, const MoveMessages& asked) {
   MailboxRecord& target = account.mailbox_of(asked.target);
   Selected selected = selection::select(account, asked.messages);
-  uint32_t source = selected.mailbox ? selected.mailbox : account.read_mailbox(asked.source).mailbox;
+  uint32_t source = selected.mailbox;
+  if (!source) source = account.read_mailbox(asked.source).mailbox;
   require(!asked.source || asked.source == source);
   account.txn.expect(source != target.mailbox);
   MapOutcome outcome{{}, selected.not_found, selected.resume_uid};

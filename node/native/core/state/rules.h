@@ -23,7 +23,9 @@ constexpr Bytes SEEN = "$seen";
 
 // As a service proposes them: valid, in lower case, sorted, each once.
 inline void require_keywords(const vector<Bytes>& keywords) {
-  auto allowed = [](char32_t c) { return is_visible(c) && c == lower(c) && !is_in(c, "(){]%*\"\\"); };
+  auto allowed = [](char32_t c) {
+    return is_visible(c) && c == lower(c) && !is_in(c, "(){]%*\"\\");
+  };
   require(keywords.size() <= KEYWORDS_PER_MESSAGE_MAX);
   Bytes previous;
   for (Bytes keyword : keywords) {

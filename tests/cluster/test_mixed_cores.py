@@ -1,0 +1,64 @@
+"""Nodes with and without the native core serve one cluster."""
+
+import asyncio
+from urllib.request import urlopen
+
+import pytest
+
+from both_cores import needs_core
+from mailraft.client import Ack
+from mailraft.cluster.mailfiles.corpus import Corpus, default_path
+from mailraft.node.engine.store import Store
+
+pytestmark = [needs_core, pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
+
+ACCOUNTS = [f"user{number}" for number in range(8)]
+
+
+def metrics(cluster, node):
+    """By name with labels."""
+    with urlopen(f"http://{cluster.metrics_address(f'n{node}')}/metrics", timeout=30) as page:
+        return dict(line.rsplit(" ", 1) for line in page.read().decode().splitlines())
+
+
+def applied(cluster, node):
+    """Index, term and digest of each shard."""
+    store = Store.open(cluster.data_folder(node), cluster_id=cluster.map.cluster_id, node=node)
+    try:
+        return [store.applied(shard.id) for shard in cluster.map.shards]
+    finally:
+        store.close()
+
+
+async def test_their_digests_are_equal(cluster, client):
+    """After deliveries, appends, changes of keywords and moves."""
+    cluster.kill(1)
+    settings = cluster.data_folder(1).with_name("node.toml")
+    settings.write_text("native_core = false\n" + settings.read_text())
+    cluster.start(1)
+    await cluster.wait_ready()
+    cores = [metrics(cluster, node)["mailraft_native_core"] for node in cluster.nodes]
+    assert cores == ["0.0", "1.0", "1.0"]
+    assert "native_core is off" in (cluster.logs_folder / "n1.log").read_text()
+
+    mails = [each.raw for each in Corpus(default_path())]
+    await asyncio.gather(*map(client.create_account, ACCOUNTS))
+    await asyncio.gather(*(client.deliver(raw, to=ACCOUNTS) for raw in mails))
+    for name in ACCOUNTS:
+        await client.append(name, mails[:5])
+        ids = [each.id for each in (await client.list_messages(name)).messages]
+        await client.modify_keywords(name, ids[::2], add=["$seen"])
+        kept = await client.create_mailbox(name, "Kept")
+        await client.move_messages(name, ids[::3], kept.id, source="INBOX", ack=Ack.ALL)
+
+    while True:  # until no entry of upkeep was under way
+        await asyncio.sleep(1)
+        cluster.kill_all_nodes()
+        python, *native = (applied(cluster, node) for node in cluster.nodes)
+        if len({tuple(index for index, *_ in each) for each in (python, *native)}) == 1:
+            break
+        for node in cluster.nodes:
+            cluster.start(node)
+        await cluster.wait_ready()
+    assert native == [python, python]
+    assert sum(index for index, *_ in python) > 4 * len(ACCOUNTS)

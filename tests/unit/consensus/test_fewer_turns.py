@@ -1,0 +1,75 @@
+"""What follows from a flush or an acknowledgement without a turn of consensus."""
+
+from tests.sim.disk import SimDisk
+
+from mailraft.node.consensus.host import Host
+from mailraft.node.consensus.messages import PeerUp, Propose, Received
+from mailraft.node.interfaces import Configuration, EntryKind, replica_id
+
+GROUP, NODES = 1, (1, 2, 3)
+
+
+class Round:
+    """Three hosts. The leader has sent an entry, and nobody has flushed it."""
+
+    def __init__(self):
+        self.now, self.hosts = 100.0, {}
+        self.written, self.durable = dict.fromkeys(NODES, 0), dict.fromkeys(NODES, 0)
+        self.inbox = {node: [PeerUp(each) for each in NODES if each != node] for node in NODES}
+        voters = Configuration(1, tuple(replica_id(node, 1) for node in NODES))
+        for node in NODES:
+            disk, self.hosts[node] = SimDisk(), Host(node, seed=node)
+            disk.create_group(GROUP, replica_id(node, 1), voters)
+            self.hosts[node].add_group(self.now, GROUP, disk.load(GROUP), disk.log(GROUP))
+        for turn in range(110):
+            self.now += 0.02 * (turn < 100)
+            for node in NODES:
+                self.step(node)
+                self.durable[node] = self.written[node]
+        *self.followers, self.leader = sorted(NODES, key=lambda node: self.status(node).leading)
+        self.inbox[self.leader].append(Propose(GROUP, 1, EntryKind.COMMAND, b"x", ()))
+        for node in (self.leader, *self.followers):
+            self.step(node)
+
+    def status(self, node):
+        return self.hosts[node].status(GROUP)
+
+    def step(self, node, *events):
+        inbox, self.inbox[node] = [*self.inbox[node], *events], []
+        ready = self.hosts[node].step(self.now, inbox, self.durable[node])
+        self.written[node] = ready.sequence
+        for peer, frame in ready.messages:
+            self.inbox[peer].append(Received(node, 1, frame))
+
+    def flush(self, node):
+        self.durable[node] = self.written[node]
+        return self.hosts[node].flushed(self.now, self.durable[node])
+
+    def acknowledgement(self, node):
+        assert self.hosts[node].flushed(self.now, self.durable[node]) == [], "not before the flush"
+        [(_, frame)] = self.flush(node)
+        return Received(node, 1, frame)
+
+    def is_committed(self):
+        return self.status(self.leader).commit_index == self.status(self.leader).last_index
+
+
+def test_an_entry_takes_four_turns():
+    """One of each replica to write it, and one of the leader to commit it."""
+    it = Round()
+    assert it.flush(it.leader) == []
+    first, second = map(it.acknowledgement, it.followers)
+    assert not it.hosts[it.leader].can_wait(first.frame)
+    it.step(it.leader, first)
+    assert it.is_committed()
+    assert it.hosts[it.leader].can_wait(second.frame)
+
+
+def test_a_flush_that_makes_the_majority_takes_a_turn():
+    """The leader's disk was slower than a follower's."""
+    it = Round()
+    it.step(it.leader, it.acknowledgement(it.followers[0]))
+    assert not it.is_committed()
+    assert it.flush(it.leader) is None
+    it.step(it.leader)
+    assert it.is_committed()
