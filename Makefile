@@ -20,7 +20,7 @@ CORE_SOURCES := $(wildcard $(CORE)/*.cpp $(CORE)/*.h $(CORE)/*/*.h)
 PROTO_ROOMS := v1 internal
 
 # Folders that hold Python, as far as they exist. Tests of `make test` take < 10 minutes on 2 cores.
-PYTHON_FOLDERS := $(wildcard proto wire node router client gateway cluster examples tests bench tools)
+PYTHON_FOLDERS := $(wildcard proto wire node router client gateway cluster examples tests bench tools setup.py)
 IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim tests/disasters tests/security)
 # `make cluster` has the long ones of real processes.
 LONG_CLUSTER_TESTS := $(foreach subject,backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
@@ -50,7 +50,7 @@ venv: $(VENV) ## set up .venv from requirements.lock (quick when nothing changed
 # In two steps, so that the one source-only dependency is built with the locked setuptools
 # and nothing is fetched whose hash is not in the lock. The source is compiled here: under
 # PYTHONDONTWRITEBYTECODE, as in many containers, each process would do it again.
-$(VENV): requirements.lock pyproject.toml tools/lock_entries.py $(CORE_SOURCES)
+$(VENV): requirements.lock pyproject.toml setup.py tools/lock_entries.py $(CORE_SOURCES)
 	@if [ -z "$(PYTHON)" ]; then echo "mailraft needs Python 3.11 or newer: make PYTHON=..." >&2; exit 1; fi
 	@[ -x $(BIN)/python ] || { echo "creating .venv with $(PYTHON)"; "$(PYTHON)" -m venv .venv; }
 	@echo "installing requirements.lock into .venv"
