@@ -10,7 +10,16 @@ from google.protobuf.message import DecodeError
 import fuzzing
 from apply_driver import ApplyDriver
 from both_cores import NATIVE_ACTIONS, needs_core
-from mailbox_driver import DAY_MS, START_MS, CreateAccount, CreateMailbox, SetQuota, request_id
+from mailbox_driver import (
+    DAY_MS,
+    START_MS,
+    CreateAccount,
+    CreateMailbox,
+    Deliver,
+    SetQuota,
+    To,
+    request_id,
+)
 from mailraft.internal.v1 import command_pb2 as pb
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
@@ -211,3 +220,29 @@ def test_results():
         assert len(core.results(reply.SerializeToString()).results) == len(reply.recipients)
 
     fuzzing.run_messages("results", [seed], feed)
+
+
+def test_while_a_mailbox_is_being_cleared():
+    """Its messages are gone, though their records are there."""
+    shard = Shard(random.Random(1))
+    into = {"targets": [{"mailbox": 2}]}
+    items = [{"body": {"ordinal": n, "sha256": bytes(32)}, **into} for n in range(501)]
+    for kind, action in (
+        *[("append", {"items": items})] * 2,
+        ("delete_mailbox", {"mailbox": 2, "force": True}),
+        ("modify_keywords", {"messages": {"messages": [1_002]}}),
+    ):
+        ran = shard.apply(shard.entry(shard.proposal(kind, {"account_id": "ann", **action})))
+        assert ran == (kind == "append")
+
+
+def test_the_first_change_after_all_were_trimmed():
+    """It queues a chore, which Python does."""
+    mail = ApplyDriver()
+    mail.at(START_MS - 40 * DAY_MS)
+    mail.run(CreateAccount("ann"))
+    mail.at(START_MS)
+    mail.work()
+    mail.run(Deliver(b"mail", (To("ann"),)))
+    mail.at(START_MS + 40 * DAY_MS)
+    assert mail.work()
