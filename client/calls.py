@@ -41,6 +41,10 @@ from mailraft.wire import bodies, limits, tokens
 INBOX = "INBOX"
 INBOX_ID = tokens.mailbox_id(1)  # in every account: it is made with it, and stays
 DEFAULT = common_pb2.CONSISTENCY_UNSPECIFIED  # the cluster's
+_SESSION = common_pb2.CONSISTENCY_SESSION
+_RARE_IN_READS = frozenset({"replicas", "max_staleness_ms", "replica"})
+_OF_WRITES = frozenset({"ack", "replicas", "if_in_state"})
+_NO_WRITE_OPTIONS = common_pb2.WriteOptions()
 MAILBOXES_PAGE = limits.PAGE_SIZE_MAX
 GET_BLOB_MAX_BYTES = 1024 * 1024  # of GetBlob, a call; the server lowers what is above
 COMMANDS_MAX = 1_000_000  # of one call about UIDs: far above any mailbox
@@ -53,33 +57,37 @@ Mailbox = str | MailboxRole
 
 
 def read_options(
-    account_id: str, session: Session, args: ReadArgs, default: ReadLevel
+    account_id: str,
+    session: Session,
+    args: ReadArgs,
+    default: ReadLevel,
+    into: common_pb2.ReadOptions | None = None,
 ) -> common_pb2.ReadOptions:
     """What a read asks for: its own level, else the client's, else SESSION at what the session saw.
 
-    One of no account ("") asks for the cluster's default.
+    One of no account ("") asks for the cluster's default. into: where it is written.
     """
-    if "consistency" not in args:
+    if default and "consistency" not in args:
         args = {**default, **args}
-    level: int = args.get("consistency", Consistency.SESSION if account_id else DEFAULT)
-    min_state = args.get("min_state", "")
-    if level == Consistency.SESSION and not min_state:
-        # In this order: another thread may see a new account in between.
-        if session.is_gone(account_id):
+    level: int = args.get("consistency", _SESSION if account_id else DEFAULT)
+    min_state: str | None = args.get("min_state", "")
+    if level == _SESSION and not min_state:
+        min_state = session.at_least(account_id)
+        if min_state is None:
             level = Consistency.LINEARIZABLE
-        else:
-            min_state = session.state_of(account_id)
-    return common_pb2.ReadOptions(
-        consistency=common_pb2.Consistency.ValueType(level),
-        replicas=args.get("replicas", 0),
-        min_state=min_state,
-        max_staleness_ms=args.get("max_staleness_ms", 0),
-        require_replica=args.get("replica", 0),
-    )
+    made = common_pb2.ReadOptions() if into is None else into
+    made.consistency, made.min_state = common_pb2.Consistency.ValueType(level), min_state or ""
+    if not _RARE_IN_READS.isdisjoint(args):
+        made.replicas = args.get("replicas") or 0
+        made.max_staleness_ms = args.get("max_staleness_ms") or 0
+        made.require_replica = args.get("replica") or 0
+    return made
 
 
 def write_options(args: WriteArgs, default: WriteLevel) -> common_pb2.WriteOptions:
-    """What a mutation asks for: its own level, else the client's."""
+    """What a mutation asks for: its own level, else the client's. Not to be changed."""
+    if not default and _OF_WRITES.isdisjoint(args):
+        return _NO_WRITE_OPTIONS
     if "ack" not in args and default:
         args = {**default, **args}
     ack: int = args.get("ack", common_pb2.ACK_LEVEL_UNSPECIFIED)
@@ -187,12 +195,18 @@ def delivery(
     packing: content.Packing,
 ) -> delivery_pb2.Delivery:
     """One mail for some recipients."""
-    made = delivery_pb2.Delivery(
-        request_id=request_id(args), internal_time_ms=time_ms(internal_time)
-    )
+    made = delivery_pb2.Delivery()
+    made.request_id = request_id(args)
+    if internal_time is not None:
+        made.internal_time_ms = time_ms(internal_time)
     listed(keywords, "keywords")
     bytes_are_there = bool(raw)
-    for one in recipients(to):
+    for each in listed(to, "to", "recipients"):
+        if isinstance(each, str) and not keywords:  # most: nothing but a name
+            made.recipients.add().account_id = each
+            bytes_are_there = True
+            continue
+        one = Recipient(each) if isinstance(each, str) else each
         recipient = made.recipients.add(account_id=one.account_id)
         if one.blob_id:
             recipient.blob_id = one.blob_id

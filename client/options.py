@@ -194,7 +194,8 @@ def _checked(method: Callable[..., Any], options: type) -> Callable[..., Any]:
 
     @functools.wraps(method)
     async def awaited(*values: Any, **args: Any) -> Any:
-        refuse_unknown(args, known, where)
+        if not known.issuperset(args):
+            refuse_unknown(args, known, where)
         return await method(*values, **args)
 
     @functools.wraps(method)

@@ -81,8 +81,9 @@ class Receipt:
 
     def raise_for_failures(self) -> None:
         """Raise the first error of a recipient, else LevelNotMetError if a level was not met."""
-        for error in self.failed.values():
-            raise error
+        for each in self.recipients:
+            if each.error is not None:
+                raise each.error
         for each in self.recipients:
             if not each.level_met:
                 raise LevelNotMetError(result=self)
@@ -109,11 +110,10 @@ class Page:
 
 def receipt_of(delivery: delivery_pb2.Delivery, result: delivery_pb2.DeliveryResult) -> Receipt:
     """The receipt of a delivery that was answered with this result."""
-    pairs = zip(delivery.recipients[:], result.recipients[:], strict=True)
-    recipients = [
-        _recipient_receipt(asked.account_id, answer, delivery.request_id) for asked, answer in pairs
-    ]
-    return Receipt(delivery.request_id, tuple(recipients))
+    request_id, recipients = delivery.request_id, []
+    for asked, answer in zip(delivery.recipients[:], result.recipients[:], strict=True):
+        recipients.append(_recipient_receipt(asked.account_id, answer, request_id))
+    return Receipt(request_id, tuple(recipients))
 
 
 def with_refused(

@@ -57,11 +57,15 @@ class Session:
 
     def state_of(self, account_id: str) -> str:
         """The state that reads of this account show at least; empty: any."""
+        return self.at_least(account_id) or ""
+
+    def at_least(self, account_id: str) -> str | None:
+        """As state_of; None if it is_gone."""
         with self._lock:
             state = self._states.get(account_id, "")
             if state:
                 self._states.move_to_end(account_id)
-            return "" if _is_end(state) else state
+        return None if _is_end(state) else state
 
     def observe(self, account_id: str, state: str) -> None:
         """Remember a state from a reply, unless a higher one is remembered or it is empty."""
@@ -69,7 +73,7 @@ class Session:
             return
         with self._lock:
             known = self._states.get(account_id)
-            if known is None or _is_above(state, known):
+            if known is None or (state != known and _is_above(state, known)):
                 self._states[account_id] = state
             self._keep(account_id)
 
@@ -107,6 +111,7 @@ class Session:
             self._states.pop(account_id, None)
 
 
+@functools.lru_cache(maxsize=1024)
 def _is_end(state: str) -> bool:
     try:
         return bool(state) and _decoded(state).ended
@@ -115,8 +120,6 @@ def _is_end(state: str) -> bool:
 
 
 def _is_above(state: str, known: str) -> bool:
-    if state == known:
-        return False
     try:
         return _decoded(state) > _decoded(known)
     except ValueError:  # of a newer server, whose states only it can compare: the last one counts

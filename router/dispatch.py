@@ -20,8 +20,9 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from mailraft.router import own_map
+from mailraft.router.first_tries import Begun, FirstTries
 from mailraft.router.interrupt import Interrupt
-from mailraft.router.lanes import UNITS_OF_ONE, Lanes, Small, units_of
+from mailraft.router.lanes import UNITS_OF_ONE, Lanes, Small, kind_of, units_of
 from mailraft.router.nodes import Nodes, Refresh, fetch_capabilities, fetch_map
 from mailraft.router.pool import Pool
 from mailraft.router.routing.attempts import Goal, Target
@@ -81,6 +82,7 @@ class Dispatcher:
     ) -> None:
         self.nodes = Nodes(cluster_map, pool or Pool(credentials), refresh=refresh, zone=zone)
         self.lanes = Lanes(self.nodes)
+        self._first = FirstTries(self.nodes.balancer, self.lanes)
         self._capabilities, self._direct = capabilities, direct
 
     @classmethod
@@ -118,6 +120,7 @@ class Dispatcher:
         """End every call and connection."""
         await self.nodes.close()  # first, since the lanes wait for what is in flight
         await self.lanes.close()
+        self._first.close()
 
     # ---- calls -----------------------------------------------------------------------------------
 
@@ -128,11 +131,23 @@ class Dispatcher:
         deadline_s: float | None = None,
     ) -> delivery_pb2.DeliveryResult:
         """An answer for each recipient, in order; what went wrong for one is in its answer."""
-        end_s = _end_s(deadline_s)
+        end_s, topology, first = _end_s(deadline_s), self.table.topology, None
+        recipients = delivery.recipients
+        if len(recipients) == 1:
+            shard, repeatable = (
+                topology.shard_of(recipients[0].account_id),
+                bool(delivery.request_id),
+            )
+            goal = delivery_goal(topology, shard, write_options, repeatable=repeatable)
+            first = await self._first.make(
+                goal, end_s, kind_of(write_options), delivery, UNITS_OF_ONE
+            )
+            if isinstance(first, delivery_pb2.DeliveryResult):
+                return first
         with tracing.span("deliver", parent=delivery.traceparent):
-            parts, results = split(delivery, self.table.topology.shard_of)
+            parts, results = split(delivery, topology.shard_of)
             if len(parts) == 1:
-                await self._deliver(parts[0], write_options, end_s)
+                await self._deliver(parts[0], write_options, end_s, first)
             else:
                 await _together(self._deliver(part, write_options, end_s) for part in parts)
             return delivery_pb2.DeliveryResult(recipients=results)
@@ -142,7 +157,7 @@ class Dispatcher:
     ) -> Message:
         """The response to any unary call of the API."""
         end_s = _end_s(deadline_s)
-        if self._direct:
+        if self._direct and not method.coalesced:
             if isinstance(request, delivery_pb2.DeliverMessagesRequest):
                 return await self._deliver_all(request, end_s)
             if isinstance(request, batch_pb2.ExecuteRequest):
@@ -205,17 +220,20 @@ class Dispatcher:
         finally:
             await responses.aclose()
 
-    async def run(self, call: Call, send: Send[Answer]) -> Answer:
-        """The answer to a call, after as many tries as it takes. `send` is one try."""
+    async def run(self, call: Call, send: Send[Answer], begun: Begun | None = None) -> Answer:
+        """The answer to a call, after as many tries as it takes. `send` is one try; if one is
+        `begun`, the first `send` awaits that.
+        """
         nodes = self.nodes
+        step = call.next() if begun is None else call.adopt(begun.ask, begun.began_s, begun.epoch)
         while True:
-            match call.next():
+            match step:
                 case Ask() as ask:
                     try:
                         if ask.patience_s is None:
                             answer = await send(ask)
                         elif call.goal.target is Target.LEADER:
-                            with nodes.led_by(ask.place.address, call.goal.shard):
+                            with nodes.led_by(ask.place.address, call.goal.shard, ask.patience_s):
                                 answer = await send(ask)
                         else:
                             answer = await self._ask_two(call, ask, send)
@@ -230,6 +248,7 @@ class Dispatcher:
                     await asyncio.sleep(pause_s)
                 case FetchMap(timeout_s):
                     await nodes.refresh(timeout_s)
+            step = call.next()
 
     # ---- to one node -----------------------------------------------------------------------------
 
@@ -239,59 +258,87 @@ class Dispatcher:
         return forwarded(self.table.topology, method, request)
 
     async def _ask(self, method: Method, request: Message, end_s: float) -> Message:
-        nodes, goal, level = self.nodes, self._goal(method, request), level_of(request)
-        size_bytes, anywhere = request.ByteSize(), read_anywhere(goal, method)
+        goal, level = self._goal(method, request), level_of(request)
+        size_bytes = request.ByteSize()
         together = (
             (method.coalesced or (small_change(method, request) and not tracing.recorded()))
             and goal.target is not Target.EXACT
             and size_bytes <= SMALL_REQUEST_MAX_BYTES
         )
-
-        async def send(ask: Ask) -> Message:
-            address = ask.place.address
-            with (
-                tracing.calling("try", {"shard": goal.shard, "node": address}),
-                nodes.balancer.loads.measured(address, sampled=anywhere),
-            ):
-                if together:
-                    lane = self.lanes.of_calls(ask, goal, level)
-                    small = Small(method, request, size_bytes, tracing.traceparent())
-                    answer = await lane.submit(small, size_bytes, time.monotonic() + ask.timeout_s)
-                    if isinstance(answer, errors.MailraftError):
-                        raise answer
-                    return answer
-                metadata = (*nodes.metadata(), *access.metadata(), *tracing.metadata())
-                return await nodes.node(ask.place).unary(
-                    method, request, ask.timeout_s, metadata, size_bytes
-                )
-
-        hedged = (method.name, level) if anywhere else None
-        response = await self.run(Call(nodes.balancer, goal, end_s, hedged=hedged), send)
+        hedged = (method.name, level) if read_anywhere(goal, method) else None
+        small, answer = Small(method, request, size_bytes, ""), None
+        if together:
+            answer = await self._first.make(goal, end_s, level, small, 1, hedged)
+        if answer is None or type(answer) is Begun:
+            call = Call(self.nodes.balancer, goal, end_s, hedged=hedged)
+            answer = await self._keep_asking(call, small, level if together else None, answer)
+        response: Message = answer
         served = getattr(response, "served", None)
         if isinstance(served, common_pb2.Served):
-            nodes.saw_epoch(served.map_epoch)
+            self.nodes.saw_epoch(served.map_epoch)
         return response
 
+    async def _keep_asking(
+        self, call: Call, asked: Small, level: int | None, begun: Begun | None
+    ) -> Message:
+        """level: of its lane; None: it travels alone."""
+        nodes, goal, size_bytes = self.nodes, call.goal, asked.size_bytes
+
+        async def send(ask: Ask) -> Message:
+            nonlocal begun
+            first, begun = begun, None
+            address, began_s = ask.place.address, first.began_s if first else None
+            answer: Message | errors.MailraftError
+            with (
+                tracing.calling("try", {"shard": goal.shard, "node": address}),
+                nodes.balancer.loads.measured(address, sampled=bool(call.hedged), began_s=began_s),
+            ):
+                if first:
+                    answer = await first.outcome()
+                elif level is not None:
+                    lane = self.lanes.of(ask.place, goal, ask.timeout_s, level)
+                    small = Small(asked.method, asked.request, size_bytes, tracing.traceparent())
+                    answer = await lane.submit(small, size_bytes, time.monotonic() + ask.timeout_s)
+                else:
+                    metadata = (*nodes.metadata(), *access.metadata(), *tracing.metadata())
+                    answer = await nodes.node(ask.place).unary(
+                        asked.method, asked.request, ask.timeout_s, metadata, size_bytes
+                    )
+                if isinstance(answer, errors.MailraftError):
+                    raise answer
+                return answer
+
+        return await self.run(call, send, begun)
+
     async def _deliver(
-        self, part: Part, write_options: common_pb2.WriteOptions | None, end_s: float
+        self,
+        part: Part,
+        write_options: common_pb2.WriteOptions | None,
+        end_s: float,
+        begun: Begun | None = None,
     ) -> None:
         goal = delivery_goal(
             self.table.topology, part.shard, write_options, repeatable=part.repeatable
         )
 
         async def send(ask: Ask) -> None:
+            nonlocal begun
+            first, begun = begun, None
+            if first:
+                part.answered((await first.outcome()).recipients)
+                return
             with tracing.calling("try", {"shard": part.shard, "node": ask.place.address}):
                 message = part.message()
                 if traceparent := tracing.traceparent():
                     message.traceparent = traceparent
-                lane = self.lanes.of_deliveries(ask, goal, write_options)
+                lane = self.lanes.of(ask.place, goal, ask.timeout_s, kind_of(write_options))
                 end_s = time.monotonic() + ask.timeout_s
                 units = UNITS_OF_ONE if len(part.waiting) == 1 else units_of(message)
                 result = await lane.submit(message, message.ByteSize(), end_s, units=units)
-                part.answered(result.recipients)
+                part.answered(result.recipients[:])
 
         try:
-            await self.run(Call(self.nodes.balancer, goal, end_s), send)
+            await self.run(Call(self.nodes.balancer, goal, end_s), send, begun)
         except errors.MailraftError as error:
             part.failed(error)
 

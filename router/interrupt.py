@@ -13,7 +13,7 @@ from mailraft.wire import errors
 class Interrupt(AbstractContextManager["Interrupt"]):
     """Around what a task awaits, which `end` has raise an error instead.
 
-    among: all that wait for the same, each with when it began; the longest wait comes first.
+    among: all that wait for the same, each with when it began.
 
     Does it as asyncio.timeout does, without a timer: one for each call would cost a delivery more
     than its way through the rest of the router.

@@ -16,13 +16,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import Message
 
 from mailraft.router.nodes import Nodes
 from mailraft.router.routing.attempts import Goal
-from mailraft.router.routing.call import Ask
 from mailraft.router.routing.failures import NoAnswerError
 from mailraft.router.routing.goals import patience_of
 from mailraft.router.routing.methods import METHODS, Method
@@ -32,6 +31,9 @@ from mailraft.wire import errors, limits, tracing
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
+# What may travel together: small calls of one level (goals.level_of), since those beside a call
+# wait for what it waits for; or deliveries with the same WriteOptions, serialized.
+Kind = int | bytes
 
 # Two calls: while the server works on one, the next is on its way.
 CALLS_IN_FLIGHT_MAX = 2
@@ -60,7 +62,9 @@ _EXECUTE = METHODS["/mailraft.v1.BatchService/Execute"]
 
 
 @dataclass(slots=True, eq=False)
-class _Waiting(Generic[Item, Result]):
+class Waiting(Generic[Item, Result]):
+    """An item in a lane."""
+
     item: Item
     size_bytes: int
     units: int
@@ -100,14 +104,14 @@ class Lane(Generic[Item, Result]):
     calls_max: int = CALLS_IN_FLIGHT_MAX
     waits: bool = False
     counts: LaneCounts = field(default_factory=LaneCounts)
-    _queue: deque[_Waiting[Item, Result]] = field(default_factory=deque)
+    _queue: deque[Waiting[Item, Result]] = field(default_factory=deque)
     _waiting_bytes: int = 0
     _in_flight: dict[asyncio.Task[None], int] = field(default_factory=dict)  # how many items each
     _scheduled: bool = False
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     # What has no result yet, as it came, and the one timer for all: it goes off for the first
     # deadline. A timer for each item would cost it more than its place in a batch.
-    _open: dict[_Waiting[Item, Result], None] = field(default_factory=dict)
+    _open: dict[Waiting[Item, Result], None] = field(default_factory=dict)
     _timer: asyncio.TimerHandle | None = None
     _timer_s: float = math.inf
 
@@ -129,25 +133,42 @@ class Lane(Generic[Item, Result]):
         over before it was sent (nothing was done), NoAnswerError when it was over later, else what
         `send` raises.
         """
+        return await self.result(self.put(item, size_bytes, deadline_s, units))
+
+    def put(
+        self, item: Item, size_bytes: int, deadline_s: float, units: int
+    ) -> Waiting[Item, Result]:
+        """The first half of `submit`; `result` or `leave` has to follow."""
+        done: asyncio.Future[Result] = asyncio.Future()
+        waiting = Waiting(item, size_bytes, units, deadline_s, done)
         if (
             len(self._queue) >= WAITING_ITEMS_MAX
             or self._waiting_bytes + size_bytes > WAITING_BYTES_MAX
         ):
             self.counts.refused += 1
-            raise errors.OverloadedError(f"{len(self._queue)} items wait for this node")
-        loop = asyncio.get_running_loop()
-        done: asyncio.Future[Result] = loop.create_future()
-        waiting = _Waiting(item, size_bytes, units, deadline_s, done)
+            full = errors.OverloadedError(f"{len(self._queue)} items wait for this node")
+            waiting.done.set_exception(full)
+            return waiting
         self._queue.append(waiting)
         self._waiting_bytes += size_bytes
-        self._schedule()
+        if not self._scheduled:
+            self._schedule()
         self._open[waiting] = None
         if deadline_s < self._timer_s:
             self._watch(deadline_s)
+        return waiting
+
+    async def result(self, waiting: Waiting[Item, Result]) -> Result:
+        """The second half of `submit`."""
         try:
-            return await done
+            return await waiting.done
         finally:
-            del self._open[waiting]
+            self.leave(waiting)
+
+    def leave(self, waiting: Waiting[Item, Result]) -> None:
+        """Nobody waits for it any more. If it is not sent yet, it will not be."""
+        waiting.done.cancel()
+        self._open.pop(waiting, None)
 
     def _watch(self, deadline_s: float) -> None:
         """Have what is too late by this deadline ended."""
@@ -202,21 +223,25 @@ class Lane(Generic[Item, Result]):
             if batch := self._take():
                 self._begin(batch)
 
-    def _begin(self, batch: list[_Waiting[Item, Result]]) -> None:
+    def _begin(self, batch: list[Waiting[Item, Result]]) -> None:
         loop = asyncio.get_running_loop()
         task = loop.create_task(self._carry(batch))
         self._in_flight[task] = len(batch)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        loop.call_later(WAITS_S if self.waits else BUSY_S, self._let_by, task)
+        timer = loop.call_later(WAITS_S if self.waits else BUSY_S, self._let_by, task)
+        task.add_done_callback(partial(self._carried, timer))
+
+    def _carried(self, timer: asyncio.TimerHandle, task: asyncio.Task[None]) -> None:
+        timer.cancel()
+        self._tasks.discard(task)
 
     def _let_by(self, task: asyncio.Task[None] | None) -> None:
         """Nobody waits for this call any more."""
         if task is not None and self._in_flight.pop(task, 0):
             self._schedule()
 
-    def _take(self) -> list[_Waiting[Item, Result]]:
-        batch: list[_Waiting[Item, Result]] = []
+    def _take(self) -> list[Waiting[Item, Result]]:
+        batch: list[Waiting[Item, Result]] = []
         size_bytes = units = 0
         now_s = time.monotonic()
         while self._queue and len(batch) < self.items_max:
@@ -240,7 +265,7 @@ class Lane(Generic[Item, Result]):
             batch.append(first)
         return batch
 
-    async def _carry(self, batch: list[_Waiting[Item, Result]]) -> None:
+    async def _carry(self, batch: list[Waiting[Item, Result]]) -> None:
         self.counts.calls += 1
         self.counts.items += len(batch)
         self.counts.largest = max(self.counts.largest, len(batch))
@@ -264,14 +289,14 @@ class Lane(Generic[Item, Result]):
         finally:
             self._let_by(asyncio.current_task())
 
-    def _halve(self, batch: list[_Waiting[Item, Result]]) -> None:
+    def _halve(self, batch: list[Waiting[Item, Result]]) -> None:
         """Send each half again. Together, since either may wait for replicas."""
         half = len(batch) // 2
         for part in (batch[:half], batch[half:]):
             if left := [waiting for waiting in part if not waiting.done.done()]:
                 self._begin(left)
 
-    def _until_s(self, batch: list[_Waiting[Item, Result]]) -> float:
+    def _until_s(self, batch: list[Waiting[Item, Result]]) -> float:
         latest_s = max(waiting.deadline_s for waiting in batch)
         if not self.waits:
             return latest_s
@@ -279,14 +304,15 @@ class Lane(Generic[Item, Result]):
         half_s = (time.monotonic() + latest_s) / 2
         return min(each.deadline_s for each in batch if each.deadline_s >= half_s)
 
-    def _fail(self, batch: list[_Waiting[Item, Result]], error: errors.MailraftError) -> None:
+    def _fail(self, batch: list[Waiting[Item, Result]], error: errors.MailraftError) -> None:
         for waiting in batch:
             if not waiting.done.done():
                 # Each its own: raising one object in many tasks would grow its traceback.
                 waiting.done.set_exception(copy.copy(error))
 
 
-class Small(NamedTuple):
+@dataclass(slots=True)
+class Small:
     """A small unary call on its way into a batch."""
 
     method: Method
@@ -307,20 +333,22 @@ class Lanes:
         self._lanes: dict[Any, Lane[Any, Any]] = {}
         self.counts = LaneCounts()  # of all lanes together, also of those that are dropped
 
-    def of_deliveries(
-        self, ask: Ask, goal: Goal, write_options: common_pb2.WriteOptions | None
-    ) -> Lane[delivery_pb2.Delivery, delivery_pb2.DeliveryResult]:
-        """The lane to a node for deliveries with these options."""
-        kind = write_options.SerializeToString(deterministic=True) if write_options else b""
-        return self._lane(ask, goal, kind, self._deliver, write_options)
-
-    def of_calls(
-        self, ask: Ask, goal: Goal, level: int
-    ) -> Lane[Small, Message | errors.MailraftError]:
-        """The lane to a node for small calls of one level (goals.level_of): what one waits for,
-        those beside it wait for too.
+    def of(self, place: Place, goal: Goal, timeout_s: float, kind: Kind) -> Lane[Any, Any]:
+        """The lane to a node for items of one kind that wait for replicas about as long. It answers
+        a Delivery with its result, a Small with its response or its error.
         """
-        return self._lane(ask, goal, level, self._execute)
+        alone = goal.shard if self._nodes.balancer.in_trouble(goal.shard) else None
+        patience = patience_of(goal, timeout_s)
+        key = place.address, kind, alone, patience
+        lane = self._lanes.get(key)
+        if lane is None:
+            if len(self._lanes) >= LANES_KEPT:
+                self._lanes = {key: lane for key, lane in self._lanes.items() if not lane.idle}
+            send: Callable[..., Any] = partial(self._execute, place)
+            if isinstance(kind, bytes):
+                send = partial(self._deliver, place, common_pb2.WriteOptions.FromString(kind))
+            lane = self._lanes[key] = Lane(send, waits=patience is not None, counts=self.counts)
+        return lane
 
     async def close(self) -> None:
         for lane in list(self._lanes.values()):
@@ -328,27 +356,10 @@ class Lanes:
 
     # ---- inside ----------------------------------------------------------------------------------
 
-    def _lane(
-        self, ask: Ask, goal: Goal, kind: int | bytes, send: Callable[..., Any], *options: Any
-    ) -> Lane[Any, Any]:
-        """Of items of one kind that wait for replicas about as long."""
-        alone = goal.shard if self._nodes.balancer.in_trouble(goal.shard) else None
-        patience = patience_of(goal, ask.timeout_s)
-        key = ask.place.address, kind, alone, patience
-        lane = self._lanes.get(key)
-        if lane is None:
-            if len(self._lanes) >= LANES_KEPT:
-                self._lanes = {key: lane for key, lane in self._lanes.items() if not lane.idle}
-            lane = Lane(
-                partial(send, ask.place, *options), waits=patience is not None, counts=self.counts
-            )
-            self._lanes[key] = lane
-        return lane
-
     async def _deliver(
         self,
         place: Place,
-        write_options: common_pb2.WriteOptions | None,
+        write_options: common_pb2.WriteOptions,
         items: Sequence[delivery_pb2.Delivery],
         end_s: float,
     ) -> Sequence[delivery_pb2.DeliveryResult]:
@@ -375,12 +386,21 @@ class Lanes:
                     only.method, only.request, _left_s(end_s), metadata, only.size_bytes
                 )
             ]
-        request = batch_pb2.ExecuteRequest(
-            items=[batch_pb2.BatchItem(**_field(item)) for item in items]
-        )
+        request = batch_pb2.ExecuteRequest()
+        add = request.items.add
+        for item in items:
+            added = add(traceparent=item.traceparent) if item.traceparent else add()
+            inner = getattr(added, item.method.batch_field)
+            inner.SetInParent()
+            inner.CopyFrom(item.request)
         response = await node.unary(_EXECUTE, request, _left_s(end_s), metadata, request.ByteSize())
         assert isinstance(response, batch_pb2.ExecuteResponse)
-        return [_opened(result) for result in response.results]
+        return [_opened(result) for result in response.results[:]]
+
+
+def kind_of(write_options: common_pb2.WriteOptions | None) -> Kind:
+    """Of a delivery."""
+    return b"" if write_options is None else write_options.SerializeToString()
 
 
 def units_of(delivery: delivery_pb2.Delivery) -> int:
@@ -399,10 +419,6 @@ def _opened(result: batch_pb2.BatchResult) -> Message | errors.MailraftError:
         return errors.from_status(result.error)
     response: Message = getattr(result, field)
     return response
-
-
-def _field(item: Small) -> dict[str, Any]:
-    return {item.method.batch_field: item.request, "traceparent": item.traceparent}
 
 
 def _left_s(end_s: float) -> float:

@@ -55,8 +55,8 @@ class Nodes:
         self._refresh = refresh or self._ask_nodes
         self._refreshing: asyncio.Task[None] | None = None
         self._refreshed_s = float("-inf")
-        # Calls that wait for a leader, with when they began; in that order, so that one timer a
-        # leader is enough. What looks after them: that timer, or the task that asks its peers.
+        # Calls that wait for a leader, with when they began. What looks after them: one timer a
+        # leader, or the task that asks its peers.
         self._waiting: dict[_Leader, dict[Interrupt, float]] = {}
         self._watching: dict[_Leader, asyncio.TimerHandle | asyncio.Task[None]] = {}
         self.closed = False
@@ -127,22 +127,26 @@ class Nodes:
 
     # ---- silent leaders --------------------------------------------------------------------------
 
-    def led_by(self, address: str, shard: int) -> Interrupt:
+    def led_by(self, address: str, shard: int, patience_s: float) -> Interrupt:
         """Around the wait for a leader's answer: NoAnswerError once it is silent and another node
-        leads.
+        leads. patience_s: what is left of SILENT_S.
         """
         leader = shard, address
-        if leader not in self._watching:
+        watching = self._watching.get(leader)
+        if watching is None:
             self._waiting[leader] = {}
-            self._watch(leader, SILENT_S)
-        return Interrupt(self._waiting[leader], self.balancer.now())
+            self._watch(leader, patience_s)
+        elif patience_s < REST_FIRST_S and not isinstance(watching, asyncio.Task):
+            watching.cancel()  # it may be set for a call that began later
+            self._watch(leader, patience_s)
+        return Interrupt(self._waiting[leader], self.balancer.now() + patience_s - SILENT_S)
 
     def _watch(self, leader: _Leader, after_s: float) -> None:
         self._watching[leader] = asyncio.get_running_loop().call_later(after_s, self._look, leader)
 
     def _look(self, leader: _Leader) -> None:
         """Has a call waited for so long that the peers of its leader are to be asked?"""
-        oldest_s = next(iter(self._waiting[leader].values()), None)
+        oldest_s = min(self._waiting[leader].values(), default=None)
         if oldest_s is None or self.closed:
             del self._waiting[leader], self._watching[leader]
             return

@@ -198,7 +198,7 @@ def _base32(number: int) -> str:
 
 def _number(text: str, letter: str, kind: str) -> int:
     digits = text[1:]
-    if text[:1] != letter or not digits or not set(digits) <= set(_DIGITS):
+    if text[:1] != letter or not digits or digits.strip(_DIGITS):
         raise ValueError(f"not a {kind} id: {text!r}")
     if len(digits) > 13 or (digits[0] == "0" and digits != "0"):
         raise ValueError(f"not a {kind} id: {text!r}")

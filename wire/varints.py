@@ -11,6 +11,10 @@ UINT64_MAX = 2**64 - 1
 
 def varint(number: int) -> bytes:
     """number: from 0 to UINT64_MAX."""
+    if 0 <= number <= 0x7F:
+        return number.to_bytes()
+    if 0 <= number <= 0x3FFF:
+        return ((number & 0x7F | 0x80) << 8 | number >> 7).to_bytes(2)
     encoded = bytearray()
     while number > 0x7F:
         encoded.append(number & 0x7F | 0x80)
@@ -42,6 +46,6 @@ def varints(body: bytes) -> list[int]:
         if byte < 0x80:
             numbers.append(number)
             number = shift = 0
-    if shift or any(number > UINT64_MAX for number in numbers):
+    if shift or (numbers and max(numbers) > UINT64_MAX):
         raise ValueError("numbers that are cut off or too great")
     return numbers

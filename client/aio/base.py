@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 from mailraft.client import calls, noting
@@ -14,6 +15,8 @@ from mailraft.client.session import Session
 from mailraft.client.settings import Settings
 from mailraft.v1 import common_pb2, mailbox_pb2
 from mailraft.wire import errors
+
+_packing = functools.cache(Packing)
 
 
 class Base:
@@ -33,7 +36,7 @@ class Base:
         return calls.write_options(args, self._settings.writes)
 
     def _packing(self) -> Packing:
-        return Packing(self._compress, self._transport.dictionary)
+        return _packing(self._compress, self._transport.dictionary)
 
     async def _mailbox_id(
         self, account_id: str, mailbox: calls.Mailbox, args: ReadArgs | WriteArgs
@@ -52,8 +55,9 @@ class Base:
         return await self._transport.unary(request, self._settings.deadline_s)
 
     async def _read(self, request: Any, args: ReadArgs) -> Any:
-        request.read_options.CopyFrom(self._read_options(request.account_id, args))
-        return await self._call(request, request.read_options.min_state, args)
+        options = request.read_options
+        calls.read_options(request.account_id, self._session, args, self._settings.reads, options)
+        return await self._call(request, options.min_state, args)
 
     async def _write(self, request: Any, args: WriteArgs) -> Any:
         request.request_id = calls.request_id(args)

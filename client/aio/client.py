@@ -41,7 +41,7 @@ from mailraft.v1 import (
     message_pb2,
     message_service_pb2,
 )
-from mailraft.wire import errors, limits
+from mailraft.wire import limits
 
 
 @checks_options
@@ -289,25 +289,31 @@ class AsyncClient(Bodies, Changes, Logins, Mutations):
         is uploaded to each recipient's account first, one after the other, and deadline_s is of
         each of these calls. Raises MessageTooLargeError above 50 MiB.
         """
-        args["request_id"] = calls.request_id(args)
-        wanted = taken = calls.recipients(to)
-        refused: dict[str, errors.MailraftError] = {}
-        if len(raw) > limits.UPLOAD_ABOVE_BYTES:
-            taken, refused = await self._upload_for(raw, wanted, args)
-            raw = b""
-        receipt = None
-        if taken or not refused:
-            receipt = await self._deliver(raw, taken, keywords, internal_time, args)
-        if receipt is None or refused:
-            receipt = with_refused(args["request_id"], wanted, receipt, refused)
+        deliver = self._deliver if len(raw) <= limits.UPLOAD_ABOVE_BYTES else self._deliver_large
+        receipt = await deliver(raw, to, keywords, internal_time, args)
         if len(receipt.recipients) == 1:
             receipt.raise_for_failures()
         return receipt
 
+    async def _deliver_large(
+        self,
+        raw: bytes,
+        to: Sequence[str | Recipient],
+        keywords: Sequence[str],
+        internal_time: datetime | None,
+        args: WriteArgs,
+    ) -> Receipt:
+        args["request_id"] = calls.request_id(args)
+        wanted, receipt = calls.recipients(to), None
+        taken, refused = await self._upload_for(raw, wanted, args)
+        if taken or not refused:
+            receipt = await self._deliver(b"", taken, keywords, internal_time, args)
+        return with_refused(args["request_id"], wanted, receipt, refused)
+
     async def _deliver(
         self,
         raw: bytes,
-        to: Sequence[Recipient],
+        to: Sequence[str | Recipient],
         keywords: Sequence[str],
         internal_time: datetime | None,
         args: WriteArgs,

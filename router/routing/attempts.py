@@ -76,6 +76,18 @@ _UNSAID: Mapping[type[errors.MailraftError], str] = {
 _COSTLY = (*_FATE_UNKNOWN, errors.DeadlineExceededError, errors.OverloadedError)
 
 
+def try_timeout_s(goal: Goal, retries: Retries, remaining_s: float, timeouts: int = 0) -> float:
+    """How long one try may take: more after each that had too little. The leader is given time: a
+    try there ends when the link breaks or another node leads, and to send all again to one that is
+    only busy would double its work.
+    """
+    first_s = TRY_TIMEOUT_S
+    if goal.target is Target.LEADER or goal.duration is Duration.LONG:
+        first_s = max(LONG_TRY_TIMEOUT_S, remaining_s / 2)
+    learnt = retries.write_timeout if goal.mutation else retries.read_timeout
+    return max(first_s * (1 << timeouts), learnt.timeout_s)
+
+
 class Attempts:
     """The tries of one request so far, and what follows from them."""
 
@@ -97,22 +109,15 @@ class Attempts:
         retries.budget.earn()
 
     def timeout_s(self, remaining_s: float) -> float:
-        """How long one try may take: more after each that had too little. The leader is given time:
-        a try there ends when the link breaks or another node leads, and to send all again to one
-        that is only busy would double its work.
-        """
+        """Of the next try."""
         if self.goal.whole_time:
             return remaining_s
-        first_s = TRY_TIMEOUT_S
-        if self.goal.duration is Duration.LONG or self.goal.target is Target.LEADER:
-            first_s = max(LONG_TRY_TIMEOUT_S, remaining_s / 2)
-        self._timeout_s = max(first_s * (1 << self._timeouts), self._timeout.timeout_s)
+        self._timeout_s = try_timeout_s(self.goal, self._retries, remaining_s, self._timeouts)
         return min(remaining_s, self._timeout_s)
 
-    def answered(self, took_s: float) -> None:
-        """The last try was, in so long. One that waited for replicas says nothing of others."""
-        if not self.goal.whole_time:
-            self._timeout.took(took_s)
+    def given(self, timeout_s: float) -> None:
+        """The first try was begun by another, with so much time."""
+        self._timeout_s = timeout_s
 
     def failed(
         self,

@@ -8,9 +8,10 @@ sends everybody to the same. One of the two is in the own zone.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
+from random import Random
 
-from mailraft.router.routing.attempts import Attempts, Target
+from mailraft.router.routing.attempts import Attempts, Goal, Target
 from mailraft.router.routing.failures import NoAnswerError
 from mailraft.router.routing.hedging import Hedging
 from mailraft.router.routing.loads import Loads
@@ -57,6 +58,16 @@ class Balancer:
         self.loads.keep(addresses)
         return addresses
 
+    def answered(self, goal: Goal, place: Place, took_s: float, hedged: Hashable) -> None:
+        """A try was, there and in so long. hedged: as of Call."""
+        if not goal.whole_time:  # one that waited for replicas says nothing of others
+            retries = self.retries
+            (retries.write_timeout if goal.mutation else retries.read_timeout).took(took_s)
+        if goal.target is Target.LEADER:
+            self.table.confirm(goal.shard, place)
+        elif hedged is not None:
+            self.hedging.took(hedged, took_s)
+
     def failed(self, shard: int, address: str, error: errors.MailraftError) -> None:
         """A try failed there."""
         self.table.failed(shard, address, error)
@@ -73,19 +84,30 @@ class Balancer:
             return False
         return until_s is not None
 
+    def first(self, goal: Goal) -> Place | None:
+        """What `choose` says for a first try while all is well, at less cost; else None."""
+        shard, target = goal.shard, goal.target
+        voters = self.table.topology.voters.get(shard)
+        if not voters:
+            return None
+        if target is Target.LEADER or shard == CLUSTER:
+            leader = self.table.leader(shard)
+            if leader is not None and target is not Target.EXACT:
+                for place in voters:
+                    if place.address == leader.address:
+                        return None if self.loads.suspect(place.address) else place
+                return None
+        if target is not Target.ANY or self.loads.any_suspect():
+            return None
+        return self._cheaper_of_two(voters, self.retries.chance)
+
     def choose(self, attempts: Attempts) -> Place | None:
         """The best place of those that the round has not tried; None when it has tried them all."""
         goal, leader = attempts.goal, self.table.leader(attempts.goal.shard)
         known = self.table.topology.places(goal.shard)
         suspect = self.loads.suspect
-        if goal.target is Target.LEADER and leader is not None and not attempts.tried:
-            found = leader
-            for each in known:
-                if each.address == leader.address:
-                    found = each
-                    break
-            if found.voter and not suspect(found.address):
-                return found  # as nearly always
+        if goal.target is Target.LEADER and not attempts.tried and (found := self.first(goal)):
+            return found  # as nearly always
         if goal.target is Target.EXACT:
             known = tuple(place for place in known if place.replica_id == goal.replica_id)
         else:
@@ -100,22 +122,20 @@ class Balancer:
                 return place
         if goal.target is Target.LEADER:
             return attempts.chance.choice(free) if free else None
-        return self._cheaper_of_two(free, attempts)
+        return self._cheaper_of_two(free, attempts.chance)
 
-    def _cheaper_of_two(self, places: Sequence[Place], attempts: Attempts) -> Place | None:
-        near = [place for place in places if self.zone and place.zone == self.zone]
-        far = [place for place in places if place not in near]
-        chance = attempts.chance
-        if near and far:
-            drawn = [chance.choice(near), chance.choice(far)]
+    def _cheaper_of_two(self, places: Sequence[Place], chance: Random) -> Place | None:
+        count, cost = len(places), self.loads.cost
+        if count < 2:
+            return places[0] if places else None
+        near = [place for place in places if place.zone == self.zone] if self.zone else ()
+        if 0 < len(near) < count:
+            far = [place for place in places if place.zone != self.zone]
+            one, other, weight = chance.choice(near), chance.choice(far), FAR
         else:
-            drawn = chance.sample(places, min(2, len(places)))
-        cost = self.loads.cost
-        return min(
-            drawn,
-            key=lambda place: cost(place.address) * (FAR if near and place in far else 1.0),
-            default=None,
-        )
+            step, at = divmod(int(chance.random() * count * (count - 1)), count)
+            one, other, weight = places[at], places[at - 1 - step], 1.0
+        return one if cost(one.address) <= weight * cost(other.address) else other
 
 
 def _preferred(attempts: Attempts, leader: Place | None) -> Callable[[Place], bool]:

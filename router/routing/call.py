@@ -113,15 +113,21 @@ class Call:
         self._place, self._began_s = place, now_s
         return Ask(place, attempts.timeout_s(max(0.0, self.end_s - now_s)), self._patience_s())
 
+    def adopt(self, ask: Ask, began_s: float, epoch: int) -> Ask:
+        """In place of the first `next`: a try that is under way, at a place that was chosen by the
+        map of that epoch. The same, with the patience that is left.
+        """
+        self._place, self._began_s, self._epoch = ask.place, began_s, epoch
+        self._attempts.given(ask.timeout_s)
+        if ask.patience_s is None:
+            return ask
+        return ask._replace(patience_s=max(0.0, began_s + ask.patience_s - self._balancer.now()))
+
     def answered(self) -> None:
         """The last try was."""
+        assert self._place is not None
         took_s = self._balancer.now() - self._began_s
-        self._attempts.answered(took_s)
-        if self.goal.target is Target.LEADER:
-            assert self._place is not None
-            self._balancer.table.confirm(self.goal.shard, self._place)
-        elif self.hedged is not None and self._error is None:
-            self._balancer.hedging.took(self.hedged, took_s)
+        self._balancer.answered(self.goal, self._place, took_s, self._hedged_now())
 
     def failed(self, error: errors.MailraftError) -> None:
         """The last try did. Raises what the caller shall see if there may not be another."""
@@ -148,13 +154,18 @@ class Call:
         return Ask(place, attempts.timeout_s(max(0.0, self.end_s - balancer.now())), None)
 
     def _patience_s(self) -> float | None:
-        if self._stream:
-            return None
-        if self.goal.target is Target.LEADER:
-            return SILENT_S
-        if self.hedged is None or self._error is not None:
-            return None
-        return self._balancer.hedging.after_s(self.hedged)
+        return None if self._stream else patience_s(self._balancer, self.goal, self._hedged_now())
+
+    def _hedged_now(self) -> Hashable:
+        """Only a first try is."""
+        return self.hedged if self._error is None else None
+
+
+def patience_s(balancer: Balancer, goal: Goal, hedged: Hashable) -> float | None:
+    """Of a try that begins now, as Ask has it."""
+    if goal.target is Target.LEADER:
+        return SILENT_S
+    return None if hedged is None else balancer.hedging.after_s(hedged)
 
 
 def silence(address: str) -> NoAnswerError:

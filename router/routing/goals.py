@@ -26,13 +26,15 @@ PATIENCE_FACTOR = 1.25
 def goal_of(topology: Topology, method: Method, request: Message) -> Goal:
     """Of a unary call, or one that answers with a stream."""
     typed: Any = request
-    if method.route in {Route.READ, Route.WRITE}:
+    if method.coalesced and not (options := typed.read_options).require_replica:  # most calls
+        return _read_goal(topology.shard_of(typed.account_id), _is_ordered(topology, options))
+    if method.route in (Route.READ, Route.WRITE):
         shard = topology.shard_of(account_of(request))
     elif method.route in {Route.SHARD, Route.EVERY_SHARD}:
         shard = typed.shard if method.route is Route.SHARD else typed.shards[0]
     else:
         shard = CLUSTER
-    options = getattr(request, "read_options", None)
+    options = None if method.mutation else getattr(request, "read_options", None)
     if options is not None and options.require_replica:
         return Goal(shard, Target.EXACT, method.duration, replica_id=options.require_replica)
     to_leader = method.mutation or method.route is Route.WRITE
@@ -47,6 +49,11 @@ def goal_of(topology: Topology, method: Method, request: Message) -> Goal:
         whole_time=method.mutation
         and waits_for_replicas(getattr(request, "write_options", None), topology.policy),
     )
+
+
+@functools.lru_cache(maxsize=1024)
+def _read_goal(shard: int, ordered: bool) -> Goal:
+    return Goal(shard, Target.LEADER if ordered else Target.ANY)
 
 
 def forwarded(topology: Topology, method: Method, request: Message) -> Goal:

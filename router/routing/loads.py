@@ -49,6 +49,7 @@ class Loads:
         self._now = now
         self._loads: dict[str, Load] = {}
         self._lock = threading.Lock()
+        self._suspect_until_s = _NEVER_S  # the latest of all
 
     # ---- whether it lives ------------------------------------------------------------------------
 
@@ -57,6 +58,10 @@ class Loads:
         load = self._loads.get(address)
         return load is not None and load.suspect_until_s > self._now()
 
+    def any_suspect(self) -> bool:
+        """False: none is."""
+        return self._suspect_until_s > self._now()
+
     def answered(self, address: str) -> None:
         """It lives."""
         load = self._load(address)
@@ -64,7 +69,7 @@ class Loads:
 
     def lost(self, address: str) -> None:
         """It cannot be reached, or does not answer."""
-        self._load(address).suspect_until_s = self._now() + SUSPECT_S
+        self._load(address).suspect_until_s = self._suspect_until_s = self._now() + SUSPECT_S
 
     def failure(
         self, address: str, error: errors.MailraftError, began_s: float | None = None
@@ -105,16 +110,16 @@ class Loads:
         """
         now_s = self._now()
         with self._lock:
-            load = self._loads.setdefault(address, Load(open=1))
+            load = self._loads.get(address) or self._loads.setdefault(address, Load(open=1))
             load.open -= 1
             if isinstance(error, errors.OverloadedError):
                 load.full_until_s = now_s + (error.retry_after_ms or 0) / 1000
-            known_s, took_s = self._takes_s(load), now_s - began_s
             # A refusal is quick, and says nothing of how long an answer takes.
             answered = answered and error is None
             connected, load.connected = load.connected, load.connected or answered
             if not sampled:
                 return
+            known_s, took_s = _takes_s(load, now_s), now_s - began_s
             if answered and connected:
                 load.takes_s = known_s + (took_s - known_s) * (WEIGHT if known_s else 1.0)
                 load.known_s = now_s
@@ -124,18 +129,25 @@ class Loads:
                 if least_s > known_s:
                     load.takes_s, load.known_s = least_s, now_s
 
-    def measured(self, address: str, *, sampled: bool) -> AbstractContextManager[None]:
-        """Around a try."""
-        return _Measured(self, address, sampled)
+    def measured(
+        self, address: str, *, sampled: bool, began_s: float | None = None
+    ) -> AbstractContextManager[None]:
+        """Around a try; with began_s, around the rest of one that `began` then."""
+        return _Measured(
+            self, address, sampled, self.began(address) if began_s is None else began_s
+        )
 
     def cost(self, address: str) -> float:
         """Seconds of waiting that one more call there stands for."""
         load = self._loads.get(address)
         if load is None:
             return TAKES_MIN_S
-        if load.full_until_s > self._now():
+        now_s = self._now()
+        if load.full_until_s > now_s:
             return math.inf
-        return (load.open + 1) * max(TAKES_MIN_S, self._takes_s(load))
+        if load.takes_s <= TAKES_MIN_S:
+            return (load.open + 1) * TAKES_MIN_S
+        return (load.open + 1) * max(TAKES_MIN_S, _takes_s(load, now_s))
 
     def keep(self, addresses: set[str]) -> None:
         """Forget all others that have nothing open."""
@@ -147,8 +159,9 @@ class Loads:
         found = self._loads.get(address)
         return self._loads.setdefault(address, Load()) if found is None else found
 
-    def _takes_s(self, load: Load) -> float:
-        return load.takes_s * math.exp((load.known_s - self._now()) / FORGIVEN_S)
+
+def _takes_s(load: Load, now_s: float) -> float:
+    return load.takes_s * math.exp((load.known_s - now_s) / FORGIVEN_S)
 
 
 class _Measured(AbstractContextManager[None]):
@@ -156,9 +169,9 @@ class _Measured(AbstractContextManager[None]):
 
     __slots__ = ("_address", "_began_s", "_loads", "_sampled")
 
-    def __init__(self, loads: Loads, address: str, sampled: bool) -> None:
+    def __init__(self, loads: Loads, address: str, sampled: bool, began_s: float) -> None:
         self._loads, self._address, self._sampled = loads, address, sampled
-        self._began_s = loads.began(address)
+        self._began_s = began_s
 
     def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
         self._loads.ended(

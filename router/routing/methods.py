@@ -164,6 +164,7 @@ class Method:
     server_streaming: bool
     mutation: bool  # has a request_id
     batch_field: str  # its place in BatchItem and BatchResult; empty: none
+    coalesced: bool  # a quick read, which travels with others in BatchService.Execute
 
     @property
     def path(self) -> str:
@@ -180,13 +181,6 @@ class Method:
     def may_change_together(self) -> bool:
         """A mutation of which small ones travel with others (see `small_change`)."""
         return self.mutation and self.duration is Duration.SHORT and bool(self.batch_field)
-
-    @property
-    def coalesced(self) -> bool:
-        """Travels with others in BatchService.Execute."""
-        return (
-            self.route is Route.READ and self.duration is Duration.SHORT and bool(self.batch_field)
-        )
 
 
 def _load() -> dict[str, Method]:
@@ -212,6 +206,7 @@ def _load() -> dict[str, Method]:
                 server_streaming=found.server_streaming,
                 mutation=_is_mutation(name, request.fields_by_name),
                 batch_field=items.get(request.full_name, ""),
+                coalesced=route is Route.READ and duration is _SHORT and request.full_name in items,
             )
             methods[method.path] = method
     return methods

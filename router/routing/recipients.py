@@ -101,6 +101,12 @@ def split(
 _NO_RESULT = delivery_pb2.RecipientResult()
 
 
+def settles_one(result: delivery_pb2.DeliveryResult) -> bool:
+    """Whether it is the last word on a delivery to one recipient."""
+    recipients = result.recipients
+    return len(recipients) == 1 and recipients[0].reason not in RETRIED
+
+
 def result_of(error: errors.MailraftError) -> delivery_pb2.RecipientResult:
     """An error, as a recipient's result says it."""
     return delivery_pb2.RecipientResult(

@@ -35,8 +35,9 @@ class Budget:
 
     def earn(self) -> None:
         """One call was made."""
-        with self._lock:
-            self._tokens = min(self._reserve, self._tokens + self._ratio)
+        if self._tokens < self._reserve:
+            with self._lock:
+                self._tokens = min(self._reserve, self._tokens + self._ratio)
 
     def spend(self) -> bool:
         """Whether there may be an extra call; if so, it counts as made."""

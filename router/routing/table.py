@@ -74,6 +74,10 @@ class Topology:
             for node in cluster_map.nodes
             if node.state != cluster_pb2.NODE_STATE_REMOVED and node.address
         )
+        self.voters: Mapping[int, tuple[Place, ...]] = {
+            shard: tuple(place for place in self.places(shard) if place.voter)
+            for shard in (CLUSTER, *self.shards)
+        }
 
     def shard_of(self, account_id: str) -> int:
         return self.shard_of_slot(slot_of(account_id))
