@@ -76,7 +76,7 @@ def read_options(
         if min_state is None:
             level = Consistency.LINEARIZABLE
     made = common_pb2.ReadOptions() if into is None else into
-    made.consistency, made.min_state = common_pb2.Consistency.ValueType(level), min_state or ""
+    made.consistency, made.min_state = common_pb2.Consistency.ValueType(level or 0), min_state or ""
     if not _RARE_IN_READS.isdisjoint(args):
         made.replicas = args.get("replicas") or 0
         made.max_staleness_ms = args.get("max_staleness_ms") or 0

@@ -88,6 +88,12 @@ def try_timeout_s(goal: Goal, retries: Retries, remaining_s: float, timeouts: in
     return max(first_s * (1 << timeouts), learnt.timeout_s)
 
 
+def try_took(goal: Goal, retries: Retries, took_s: float) -> None:
+    """A try was answered in so long. One that waited for replicas says nothing of others."""
+    if not goal.whole_time:
+        (retries.write_timeout if goal.mutation else retries.read_timeout).took(took_s)
+
+
 class Attempts:
     """The tries of one request so far, and what follows from them."""
 

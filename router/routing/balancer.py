@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Hashable, Sequence
 from random import Random
 
-from mailraft.router.routing.attempts import Attempts, Goal, Target
+from mailraft.router.routing.attempts import Attempts, Goal, Target, try_took
 from mailraft.router.routing.failures import NoAnswerError
 from mailraft.router.routing.hedging import Hedging
 from mailraft.router.routing.loads import Loads
@@ -60,9 +60,7 @@ class Balancer:
 
     def answered(self, goal: Goal, place: Place, took_s: float, hedged: Hashable) -> None:
         """A try was, there and in so long. hedged: as of Call."""
-        if not goal.whole_time:  # one that waited for replicas says nothing of others
-            retries = self.retries
-            (retries.write_timeout if goal.mutation else retries.read_timeout).took(took_s)
+        try_took(goal, self.retries, took_s)
         if goal.target is Target.LEADER:
             self.table.confirm(goal.shard, place)
         elif hedged is not None:

@@ -15,6 +15,7 @@ from mailraft.router.routing.attempts import (
     Attempts,
     Goal,
     Target,
+    try_took,
 )
 from mailraft.router.routing.failures import LostError, NoAnswerError, UnreachableError, failure
 from mailraft.router.routing.methods import Duration
@@ -191,11 +192,11 @@ def test_a_slow_cluster_is_given_the_time_that_it_takes() -> None:
     assert fails(slow, NoAnswerError("slow")) is None
     assert Attempts(BY_ROUTER, shared).timeout_s(30.0) == 2 * TRY_TIMEOUT_S
     for _ in range(100):
-        Attempts(BY_ROUTER, shared).answered(3.0)
+        try_took(BY_ROUTER, shared, 3.0)
     assert 3.0 < Attempts(BY_ROUTER, shared).timeout_s(30.0) < 4.0
     assert Attempts(READ, shared).timeout_s(30.0) == TRY_TIMEOUT_S
     for _ in range(100):
-        Attempts(BY_ROUTER, shared).answered(0.01)
+        try_took(BY_ROUTER, shared, 0.01)
     assert Attempts(BY_ROUTER, shared).timeout_s(30.0) == TRY_TIMEOUT_S
 
 
@@ -212,7 +213,7 @@ def test_writes_that_wait_for_replicas_say_nothing_of_others() -> None:
     """One is answered at its deadline if a replica is away; no other call waits so long for it."""
     shared = extra()
     waits = Attempts(Goal(1, Target.LEADER, mutation=True, whole_time=True), shared)
-    waits.answered(20.0)
+    try_took(waits.goal, shared, 20.0)
     assert fails(waits, errors.CommitUnknownError()) is None
     assert Attempts(BY_ROUTER, shared).timeout_s(30.0) == TRY_TIMEOUT_S
 

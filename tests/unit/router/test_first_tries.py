@@ -1,0 +1,84 @@
+"""The usual call needs no Call; any other is taken over by one where it stands."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from tests.unit.router.fakes import delivery_to, dispatching, fake_cluster, method
+from tests.unit.router.test_hedge import KIND, experienced, read
+
+from mailraft.router.dispatch import Dispatcher
+from mailraft.router.routing.call import Call
+from mailraft.v1 import common_pb2
+from mailraft.wire import errors
+
+GET, LOCAL = method("GetMessage"), common_pb2.CONSISTENCY_LOCAL
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No try ends for a machine that is slow."""
+    for name in (
+        "pool.CONNECT_TIMEOUT_S",
+        "routing.attempts.TRY_TIMEOUT_S",
+        "routing.call.SILENT_S",
+    ):
+        monkeypatch.setattr(f"mailraft.router.{name}", 60.0)
+
+
+def left_behind(dispatcher: Dispatcher) -> bool:
+    """Whether anything still counts as open."""
+    return (
+        any(each.open for each in dispatcher.nodes.pool.loads._loads.values())
+        or any(each._open for each in dispatcher.lanes._lanes.values())
+        or any(each.due_s for each in dispatcher._first._patience.values())
+    )
+
+
+async def test_what_is_answered_at_once_needs_no_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    """And earns its share of retries all the same."""
+    monkeypatch.setattr("mailraft.router.dispatch.Call", None)
+    async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
+        budget = dispatcher.nodes.balancer.retries.budget
+        while budget.spend():
+            pass
+        for _ in range(3):
+            assert (await dispatcher.deliver(delivery_to("ada"))).recipients[0].message_id
+            await dispatcher.unary(GET, read("ada", LOCAL))
+        assert [budget.spend(), budget.spend()] == [True, False]
+        assert not left_behind(dispatcher)
+
+
+@pytest.mark.parametrize("slow", [False, True])
+@pytest.mark.parametrize("end", ["answered", "refused", "cancelled"])
+async def test_a_try_is_sent_once_and_leaves_nothing(
+    end: str, slow: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """However it ends, before a Call has taken it over or after."""
+    arrived, taken_over, gate = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    monkeypatch.setattr(Call, "second", lambda _: taken_over.set())
+
+    async def answer(_: Any) -> None:
+        arrived.set()
+        await gate.wait()
+        if end == "refused":
+            raise errors.MessageNotFoundError
+
+    async with fake_cluster(nodes=1) as cluster, dispatching(cluster) as dispatcher:
+        cluster.nodes[1].hooks["GetMessage"] = answer
+        if slow:
+            experienced(dispatcher.nodes.balancer.hedging, KIND)
+        task = asyncio.create_task(dispatcher.unary(GET, read("ada", LOCAL)))
+        await arrived.wait()
+        if slow:
+            await taken_over.wait()
+        if end == "cancelled":
+            task.cancel()
+        gate.set()
+        [outcome] = await asyncio.gather(task, return_exceptions=True)
+        kinds = {"refused": errors.MessageNotFoundError, "cancelled": asyncio.CancelledError}
+        assert isinstance(outcome, kinds.get(end, GET.response))
+        assert cluster.total("GetMessage") == 1
+        assert not left_behind(dispatcher)
