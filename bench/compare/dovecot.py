@@ -25,6 +25,8 @@ LARGE = "large"
 MAIL_USER = "mail"
 # Connections. Not swept here.
 SENDERS, READERS = 16, 8
+# Of the rows that give Dovecot as many as we have tasks.
+MANY_SENDERS, MANY_READERS = 64, 32
 LINE_BYTES_MAX = 1024 * 1024
 IDLE_S_MAX = 60.0
 SUMMARY = "(UID FLAGS INTERNALDATE RFC822.SIZE ENVELOPE)"
@@ -55,7 +57,7 @@ userdb {{
 }}
 service lmtp {{
   process_min_avail = 2
-  process_limit = 64
+  process_limit = 128
   service_count = 0
   inet_listener lmtp {{
     address = 127.0.0.1
@@ -207,9 +209,12 @@ class Imap:
         self._writer.close()
 
 
-def _idle(connection: Lmtp | Imap) -> bool:
-    """Whether Dovecot may have ended it by now: it does so after five minutes."""
-    return time.monotonic() > connection.used_s + IDLE_S_MAX
+def _usable(connection: Lmtp | Imap | None) -> bool:
+    """Closes one that Dovecot may have ended by now: it does so after five minutes."""
+    if connection is not None and time.monotonic() > connection.used_s + IDLE_S_MAX:
+        connection.close()
+        return False
+    return connection is not None
 
 
 class DovecotClient:
@@ -221,6 +226,8 @@ class DovecotClient:
         self.works: Mapping[str, Work] = {
             "deliver128": Work(SENDERS, self._deliver),
             "single": Work(1, self._deliver),
+            "deliver64": Work(MANY_SENDERS, self._deliver),
+            "fetch": Work(MANY_READERS, self._get),
             "fanout": Work(SENDERS, self._fan_out),
             "get": Work(READERS, self._get),
             "page": Work(READERS, self._page),
@@ -228,36 +235,32 @@ class DovecotClient:
         }
         self._mails = mails.Mails(mails.load(), MAILBOXES)
         self._address: Address = {}
-        self._senders: list[Lmtp] = []
-        self._readers: list[Imap] = []
-        self._large_readers: list[Imap] = []
+        # By task.
+        self._senders: dict[int, Lmtp] = {}
+        self._readers: dict[int, Imap] = {}
+        self._large_readers: dict[int, Imap] = {}
 
     async def open(self, address: Address, large_mailbox: int) -> None:
         self._address = address
-        self._senders = [await Lmtp.open(address["lmtp"]) for _ in range(SENDERS)]
-        await run_units(self.works["deliver128"], self._mails.count, self.errors)
-        port = address["imap"]
-        self._readers = [await Imap.open(port, f"box-{number:03d}") for number in range(READERS)]
+        await run_units(self.works["deliver128"], max(self._mails.count, MAILBOXES), self.errors)
         if large_mailbox:
             await run_units(Work(SENDERS, self._deliver_large), large_mailbox, self.errors)
-            self._large_readers = [await Imap.open(port, LARGE) for _ in range(READERS)]
-            await self._large_readers[0].ask(f"FETCH 1:* {SUMMARY}")  # now its cache has them
+            reader = await self._reader(self._large_readers, 0, LARGE)
+            await reader.ask(f"FETCH 1:* {SUMMARY}")  # now its cache has them
 
     async def close(self) -> None:
-        for sender in self._senders:
+        for sender in self._senders.values():
             sender.close()
-        for reader in (*self._readers, *self._large_readers):
+        for reader in (*self._readers.values(), *self._large_readers.values()):
             reader.close()
 
     async def _sender(self, task: int) -> Lmtp:
-        if _idle(self._senders[task]):
-            self._senders[task].close()
+        if not _usable(self._senders.get(task)):
             self._senders[task] = await Lmtp.open(self._address["lmtp"])
         return self._senders[task]
 
-    async def _reader(self, readers: list[Imap], task: int, user: str) -> Imap:
-        if _idle(readers[task]):
-            readers[task].close()
+    async def _reader(self, readers: dict[int, Imap], task: int, user: str) -> Imap:
+        if not _usable(readers.get(task)):
             readers[task] = await Imap.open(self._address["imap"], user)
         return readers[task]
 

@@ -82,6 +82,8 @@ class MailraftClient:
             "deliver128c": Work(128, self._deliver),
             "bulk": Work(BULK, self._deliver),
             "single": Work(1, self._deliver),
+            "deliver64": Work(64, self._deliver),
+            "fetch": Work(32, self._fetch),
             "fanout": Work(16, self._fan_out),
             "get": Work(32, self._get),
             "page": Work(8, self._page),
@@ -138,6 +140,11 @@ class MailraftClient:
         to = [account_of((mailbox + number) % MAILBOXES) for number in range(FAN_OUT)]
         (await self.client.deliver(raw, to=to)).raise_for_failures()
         return len(to)
+
+    async def _fetch(self, _: int) -> int:
+        account, message, size = random.choice(self._sent)
+        assert len(await self.client.fetch_body(account, message)) == size
+        return 1
 
     async def _get(self, _: int) -> int:
         account, message, size = random.choice(self._sent)

@@ -20,6 +20,8 @@ NAMES = {
     "plain": "plain text",
 }
 NOTHING = "–"
+# They store what they are given, and know nothing of mail.
+OPAQUE = ("etcd", "postgres", "nats")
 
 
 def keep(rows: Sequence[Row], results: Results) -> None:
@@ -31,9 +33,33 @@ def keep(rows: Sequence[Row], results: Results) -> None:
 
 def publish(rows: Sequence[Row], results: Results) -> None:
     """Replace the section of the documentation."""
-    figures.write(
-        "compare", [*_head(results), figures_table(rows, results.samples, (OURS, *PEERS))]
+    figures.write("compare", list(section(rows, results)))
+
+
+def section(rows: Sequence[Row], results: Results) -> Iterator[str]:
+    """All figures, then the aims."""
+    yield from _head(results)
+    yield figures_table(rows, results.samples, (OURS, *PEERS))
+    yield from (f"Not measured: {name}: {why}\n" for name, why in results.failed.items())
+    yield "A ratio is mailraft's figure divided by the other's, round by round:\n"
+    lines = (
+        (each.row.title, _beside(each.aim.peer), _reached(each), _limit(each), _met(each))
+        for each in verdicts(rows, results.samples)
     )
+    yield from figures.table(("", "beside", "reached", "aim", "met"), lines)
+
+
+def _beside(peer: str) -> str:
+    return NAMES.get(peer, NOTHING) + (" (opaque bytes)" if peer in OPAQUE else "")
+
+
+def _reached(verdict: Verdict) -> str:
+    return NOTHING if verdict.value is None else f"{verdict.value:.2f}"
+
+
+def _limit(verdict: Verdict) -> str:
+    aim = verdict.aim
+    return f"{'≥' if aim.at_least else '≤'} {aim.limit:g} {'×' if aim.peer else verdict.row.unit}"
 
 
 def _head(results: Results) -> Iterator[str]:
@@ -64,10 +90,8 @@ def aims_table(rows: Sequence[Row], samples: Samples) -> str:
         found = samples[row.name]
         theirs = found.get(aim.peer)
         peer = f"{_shown(row, theirs)} ({NAMES[aim.peer]})" if theirs else NOTHING
-        value = NOTHING if verdict.value is None else f"{verdict.value:.2f}"
         ours = f"{_shown(row, found[OURS])} {row.unit}"
-        sign = "≥" if aim.at_least else "≤"
-        limit = f"{sign} {aim.limit:g}" + (" ×" if aim.peer else f" {row.unit}")
+        value, limit = _reached(verdict), _limit(verdict)
         lines.append(f"| {row.title} | {ours} | {peer} | {limit} | {value} | {_met(verdict)} |")
     return "\n".join(lines) + "\n"
 

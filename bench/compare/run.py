@@ -80,7 +80,7 @@ class Run:
         return self.results
 
     async def _part(self, name: str, measure: Callable[[], Awaitable[Found]]) -> None:
-        print(name, flush=True)
+        print(f"{name}, at {time.monotonic() - self._began_s:.0f} s", flush=True)
         try:
             if time.monotonic() > self._began_s + START_BEFORE_S:
                 raise TimeoutError("no time was left")

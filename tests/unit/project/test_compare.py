@@ -60,7 +60,7 @@ def test_every_aim_of_the_table_can_be_measured() -> None:
         assert bool(row.work) == (row.figure is not None), row.name
         assert all(not aim.peer or aim.peer in row.others for aim in row.aims), row.name
         assert {OURS, *row.others} <= report.NAMES.keys()
-    assert sum(len(row.aims) for row in ROWS) == 19
+    assert sum(len(row.aims) for row in ROWS) == 16
 
 
 def test_a_report_says_what_was_reached() -> None:
@@ -108,6 +108,14 @@ def test_the_page_shows_other_systems() -> None:
     assert lines[0] == "|  | mailraft | etcd |"
     assert lines[2] == "| some work, mails/s | 3,000 | 2,000 |"
     assert lines[3].endswith(", ms | 3.00 (direct 6.50) | – |")
+
+
+def test_the_page_shows_each_aim_and_what_was_reached() -> None:
+    """And which peers store opaque bytes, and what could not be measured."""
+    samples = {"rate": {OURS: [3_000.0], "etcd": [2_000.0]}}
+    lines = list(report.section([RATE], Results(Scale(), samples=samples, failed={"tls": "late"})))
+    assert "| some work | etcd (opaque bytes) | 1.50 | ≥ 2 × | **no** |" in lines
+    assert "Not measured: tls: late\n" in lines
 
 
 def test_two_trees_are_compared_round_by_round() -> None:
