@@ -130,12 +130,12 @@ class ReplyRoom:
     """What still fits a reply. One item always does."""
 
     def __init__(self) -> None:
-        self._left_bytes = REPLY_MAX_BYTES
+        self.left_bytes = REPLY_MAX_BYTES
 
     def take(self, size_bytes: int) -> bool:
-        first = self._left_bytes == REPLY_MAX_BYTES
-        self._left_bytes -= size_bytes + 8
-        return first or self._left_bytes >= 0
+        first = self.left_bytes == REPLY_MAX_BYTES
+        self.left_bytes -= size_bytes + 8
+        return first or self.left_bytes >= 0
 
 
 Handler = Callable[..., Any]

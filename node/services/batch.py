@@ -69,25 +69,28 @@ class Batch:
         """An ExecuteResponse."""
         if not 1 <= len(request.items) <= limits.BATCH_ITEMS_MAX:
             raise validate.bad("items", f"1 to {limits.BATCH_ITEMS_MAX}")
-        _check_counts(request)
         room = _Room()
         items: list[_Item] = []
         reads: list[_Item] = []
-        async with asyncio.TaskGroup() as group:
-            for each in request.items:
-                name = each.WhichOneof("request") or ""
-                asked = getattr(each, name) if name else None
-                reading = bool(name) and self._methods[name].reads
-                item = _Item(name, asked, each.traceparent, reading)
-                items.append(item)
-                if reading:
-                    reads.append(item)
-                else:
+        others: list[_Item] = []
+        for each in request.items[:]:
+            name = each.WhichOneof("request") or ""
+            asked = getattr(each, name) if name else None
+            reading = bool(name) and self._methods[name].reads
+            item = _Item(name, asked, each.traceparent, reading)
+            items.append(item)
+            (reads if reading else others).append(item)
+        if others:
+            _check_counts(others)
+            async with asyncio.TaskGroup() as group:
+                for item in others:
                     group.create_task(self._run(item, call, room))
-            if reads:
-                await self._read(reads, call, room)
+                if reads:
+                    await self._read(reads, call, room)
+        else:
+            await self._read(reads, call, room)
         _shorten(items)
-        return Ready(part for item in items for part in _field(_RESULT, item.result))
+        return Ready([_field(_RESULT, item.result) for item in items])
 
     async def _read(self, reads: Sequence[_Item], call: Call, room: _Room) -> None:
         """Most reads wait for nothing but what they wait for together. So they run one after the
@@ -112,12 +115,15 @@ class Batch:
             if item.request is None:
                 raise validate.bad("items", "each holds one request")
             method = self._methods[item.name]
-            with tracing.below(item.traceparent, method.path):
+            if item.traceparent:
+                with tracing.below(item.traceparent, method.path):
+                    response = await self._answer(method, item.request, call, room)
+            else:
                 response = await self._answer(method, item.request, call, room)
-            item.result = b"".join(_field(_RESULTS[item.name], response))
+            item.result = _field(_RESULTS[item.name], response)
         except errors.MailraftError as error:
             status = error.to_status()
-            item.result = b"".join(_field(_RESULTS["error"], status.SerializeToString()))
+            item.result = _field(_RESULTS["error"], status.SerializeToString())
             code = status.code
         observed.answered(item.name or "none", observed.level_of(item.request), code)
 
@@ -176,19 +182,19 @@ def _done(request: Any) -> bytes:
     return pb.BatchResult(error=error.to_status()).SerializeToString()
 
 
-def _field(begin: bytes, message: bytes) -> tuple[bytes, bytes, bytes]:
-    """A message as a field of another, in pieces."""
-    return begin, varint(len(message)), message
+def _field(begin: bytes, message: bytes) -> bytes:
+    """A message as a field of another."""
+    return begin + varint(len(message)) + message
 
 
-def _check_counts(request: pb.ExecuteRequest) -> None:
+def _check_counts(items: Sequence[_Item]) -> None:
     """Mutations are always answered, so what they answer is bounded beforehand."""
     delivery.check_counts(
         each.recipients[:]
-        for item in request.items
-        if item.HasField("deliver_messages")
-        for each in item.deliver_messages.deliveries
+        for item in items
+        if item.name == "deliver_messages"
+        for each in item.request.deliveries
     )
-    appended = sum(len(item.append_messages.messages) for item in request.items)
+    appended = sum(len(item.request.messages) for item in items if item.name == "append_messages")
     if appended > validate.RECIPIENTS_PER_CALL_MAX:
         raise validate.bad("items", f"at most {validate.RECIPIENTS_PER_CALL_MAX} appended messages")

@@ -132,43 +132,37 @@ class Messages:
         self._agreed: set[tuple[tuple[int, int], ...]] = set()
 
     def show(self, record: record_pb2.MessageRecord) -> message_pb2.Message:
-        message = message_pb2.Message(
-            id=tokens.message_id(record.message),
-            blob_id=tokens.blob_id(record.body.index, record.body.ordinal),
-            size_bytes=record.size_bytes,
-            thread_id=tokens.thread_id(record.thread),
-            internal_time_ms=record.internal_time_ms,
-            created_modseq=record.created_modseq,
-            modseq=record.modseq,
-        )
+        message, body = message_pb2.Message(), record.body
+        message.id, message.size_bytes = tokens.message_id(record.message), record.size_bytes
+        message.blob_id = tokens.blob_id(body.index, body.ordinal)
+        message.thread_id = tokens.thread_id(record.thread)
+        message.internal_time_ms = record.internal_time_ms
+        message.created_modseq, message.modseq = record.created_modseq, record.modseq
         if record.keywords:  # most new mail has none, and that costs
-            message.keywords.extend(record.keywords)
-        places: Sequence[record_pb2.MembershipRecord] = record.memberships
+            message.keywords.extend(record.keywords[:])
+        places: Sequence[record_pb2.MembershipRecord] = record.memberships[:]
         if len(places) > 1:
             places = sorted(places, key=lambda each: tokens.mailbox_id(each.mailbox))
         for each in places:
             mailbox_id, uid_validity = self._mailbox(each.mailbox)
             if not uid_validity:
                 continue
-            message.memberships.add(
-                mailbox_id=mailbox_id,
-                uid_validity=uid_validity,
-                uid=each.uid,
-                deleted=each.deleted,
-                saved_time_ms=each.saved_ms,
-                modseq=each.modseq,
-            )
-        if self.shown in (ENVELOPE, FULL) and record.derived:
-            message.derived.MergeFromString(record.derived)
+            place = message.memberships.add()
+            place.mailbox_id, place.uid_validity, place.uid = mailbox_id, uid_validity, each.uid
+            place.deleted, place.modseq = each.deleted, each.modseq
+            place.saved_time_ms = each.saved_ms
+        if self.shown in (ENVELOPE, FULL) and (stored := record.derived):
+            derived = message.derived
+            derived.MergeFromString(stored)
             if self.shown == ENVELOPE:
-                message.derived.ClearField("preview")
-                message.derived.ClearField("has_attachment")
+                derived.ClearField("preview")
+                derived.ClearField("has_attachment")
         return message
 
     def places_of(self, record: record_pb2.MessageRecord) -> tuple[tuple[int, int], ...]:
         """What `show` says of a message beyond its record: its mailboxes with their UIDVALIDITY."""
         return tuple(
-            [(each.mailbox, self._mailbox(each.mailbox)[1]) for each in record.memberships]
+            [(each.mailbox, self._mailbox(each.mailbox)[1]) for each in record.memberships[:]]
         )
 
     def agrees(self, places: tuple[tuple[int, int], ...]) -> bool:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import functools
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from mailraft.internal.v1 import record_pb2
 from mailraft.node.interfaces import GroupId, View
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries
@@ -37,6 +38,7 @@ class Reading(NamedTuple):
     view: View
     state: str
     served: common_pb2.Served
+    account: record_pb2.AccountRecord
 
 
 # ---- options -------------------------------------------------------------------------------------
@@ -59,18 +61,28 @@ def level_of(options: common_pb2.ReadOptions, call: Call) -> ReadLevel:
     asked = options.consistency
     if not asked:
         asked = DEFAULT if options.min_state else default(call.node.policy())
+    return _level(asked, options.replicas, options.max_staleness_ms)
+
+
+@functools.lru_cache(maxsize=64)
+def _level(asked: common_pb2.Consistency.ValueType, replicas: int, max_age_ms: int) -> ReadLevel:
     if asked not in CONSISTENCIES:
         raise validate.bad("read_options.consistency", f"{asked} is no level")
-    if options.replicas and asked != common_pb2.CONSISTENCY_QUORUM:
+    if replicas and asked != common_pb2.CONSISTENCY_QUORUM:
         name = common_pb2.Consistency.Name(asked)
         raise validate.bad("read_options.replicas", f"must be 0 with {name}")
     if asked == common_pb2.CONSISTENCY_BOUNDED:
-        if not 1 <= options.max_staleness_ms <= MAX_STALENESS_MS:
+        if not 1 <= max_age_ms <= MAX_STALENESS_MS:
             raise validate.bad("read_options.max_staleness_ms", f"1 to {MAX_STALENESS_MS}")
-    elif options.max_staleness_ms:
+    elif max_age_ms:
         name = common_pb2.Consistency.Name(asked)
         raise validate.bad("read_options.max_staleness_ms", f"must be 0 with {name}")
-    return ReadLevel(asked, options.replicas, options.max_staleness_ms)
+    return ReadLevel(asked, replicas, max_age_ms)
+
+
+@functools.lru_cache(maxsize=4096)  # a session asks for the same until the account changes
+def _min_state(token: str) -> tokens.State:
+    return validate.state(token, "read_options.min_state")
 
 
 # ---- reads ---------------------------------------------------------------------------------------
@@ -81,11 +93,30 @@ async def read(account_id: str, options: common_pb2.ReadOptions, call: Call) -> 
     REPLICA_LAGGING, STATE_TOO_OLD and ACCOUNT_NOT_FOUND.
     """
     level = level_of(options, call)
-    wanted = None
-    if options.min_state:
-        wanted = validate.state(options.min_state, "read_options.min_state")
+    min_state = options.min_state
+    wanted = _min_state(min_state) if min_state else None
     replica = _replica(account_id, options.require_replica, call)
     point = await at(replica, level, call)
+    try:
+        account = queries.account(point.view, account_id)
+        state = convert.state_token(account)
+    except Refused:
+        account, state = None, ""
+    if account is None or (min_state and min_state != state):
+        point, account = await _caught_up(replica, account_id, level, wanted, point, call)
+        state = convert.state_token(account)
+    return Reading(replica, point.view, state, served_read(replica, point, call), account)
+
+
+async def _caught_up(
+    replica: Replica,
+    account_id: str,
+    level: ReadLevel,
+    wanted: tokens.State | None,
+    point: ReadPoint,
+    call: Call,
+) -> tuple[ReadPoint, record_pb2.AccountRecord]:
+    """Where an account may be read that is not there, or not at the very state that is wanted."""
     if wanted is not None and not _reached(point, account_id, wanted):
         point = await _wait_for(replica, account_id, wanted, point, call)
     try:
@@ -100,12 +131,7 @@ async def read(account_id: str, options: common_pb2.ReadOptions, call: Call) -> 
         )
         point = replace(certain, consistency_met=point.consistency_met)
         account = queries.account(point.view, account_id)
-    return Reading(
-        replica,
-        point.view,
-        convert.state_token(account),
-        served_read(replica, point, call),
-    )
+    return point, account
 
 
 async def with_read_indexes(requests: Iterable[Any], call: Call) -> Call:
@@ -115,12 +141,15 @@ async def with_read_indexes(requests: Iterable[Any], call: Call) -> Call:
     replicas: dict[GroupId, Replica] = {}
     for request in requests:
         if request.read_options.consistency == common_pb2.CONSISTENCY_LINEARIZABLE:
-            with suppress(errors.StaleRouteError):  # the read itself says so
+            try:
                 replica = call.node.replica_for_account(request.account_id)
-                replicas[replica.group] = replica
+            except errors.StaleRouteError:  # the read itself says so
+                continue
+            replicas[replica.group] = replica
     if not replicas:
         return call
-    points = await asyncio.gather(*(_read_point(each, call) for each in replicas.values()))
+    asked = [_read_point(each, call) for each in replicas.values()]
+    points = [await asked[0]] if len(asked) == 1 else await asyncio.gather(*asked)
     return replace(call, points=dict(zip(replicas, points, strict=True)))
 
 
@@ -173,16 +202,23 @@ async def _at_freshest(replica: Replica, count: int, call: Call) -> ReadPoint:
 
 
 def served_read(replica: Replica, point: ReadPoint, call: Call) -> common_pb2.Served:
+    node, served = call.node, common_pb2.Served()
+    where = replica.group, replica.replica, node.node_name, node.cluster.epoch
+    how = point.index, point.age_ms, point.complete, point.replicas
+    served.CopyFrom(_served(point.consistency_met, where, how))
+    return served
+
+
+@functools.lru_cache(maxsize=64)  # the same for the reads of a millisecond
+def _served(
+    level: common_pb2.Consistency.ValueType,
+    where: tuple[int, int, str, int],
+    how: tuple[int, int, bool, int],
+) -> common_pb2.Served:
     served = common_pb2.Served()
-    served.consistency_asked = served.consistency_met = point.consistency_met
-    served.shard, served.replica_id, served.node = (
-        replica.group,
-        replica.replica,
-        call.node.node_name,
-    )
-    served.index, served.age_ms = point.index, point.age_ms
-    served.complete, served.replicas = point.complete, point.replicas
-    served.map_epoch = call.node.cluster.epoch
+    served.consistency_asked = served.consistency_met = level
+    served.shard, served.replica_id, served.node, served.map_epoch = where
+    served.index, served.age_ms, served.complete, served.replicas = how
     return served
 
 

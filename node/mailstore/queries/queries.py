@@ -26,6 +26,9 @@ ROWS_MAX = 1_000  # of one page of records
 KEYWORDS_TOLD_MAX = 1_000  # of one mailbox
 UIDS_MAX = 4_000  # rows that one call for UIDs walks: about 20 ms of a node's time
 
+# The record of the account, where the caller has read it from the same view already.
+Known = record_pb2.AccountRecord | None
+
 
 class Order(enum.IntEnum):
     """How a mailbox is paged. Stored in page tokens: numbers are never reused."""
@@ -58,7 +61,7 @@ class MessagePage:
         return tuple(map(record_pb2.MessageRecord.FromString, self.stored))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # frozen it would take four times as long to make, for every get
 class BodyRow:
     """Where a body lies and what it must be.
 
@@ -157,8 +160,10 @@ def mailboxes(
 # ---- messages ----------------------------------------------------------------------------------
 
 
-def message(view: View, account_id: str, number: int) -> record_pb2.MessageRecord:
-    prefix, cleared = readable(view, account_id)
+def message(
+    view: View, account_id: str, number: int, known: Known = None
+) -> record_pb2.MessageRecord:
+    prefix, cleared = readable(view, account_id, known)
     stored = view.get(keys.message_record(prefix, number))
     record = None if stored is None else deleted_mailboxes.message(stored, cleared)
     if record is None:
@@ -293,9 +298,10 @@ def body(view: View, account_id: str, index: int, ordinal: int) -> BodyRow:
     return _body_row(index, ordinal, blob)
 
 
-def body_of_message(view: View, account_id: str, number: int) -> BodyRow:
-    record = message(view, account_id, number)
-    index, ordinal = record.body.index, record.body.ordinal
+def body_of_message(view: View, account_id: str, number: int, known: Known = None) -> BodyRow:
+    record = message(view, account_id, number, known)
+    position = record.body
+    index, ordinal = position.index, position.ordinal
     if record.size_bytes > rules.UPLOAD_PART_MIN_BYTES:  # else it has no parts
         stored = view.get(keys.blob(index, ordinal))
         assert stored is not None, f"body {index}/{ordinal} is not counted"
@@ -314,10 +320,12 @@ def upload(view: View, account_id: str, request_id: bytes) -> tuple[BodyRow, ...
 # ---- within -------------------------------------------------------------------------------------
 
 
-def readable(view: View, account_id: str) -> tuple[bytes, deleted_mailboxes.Cleared]:
+def readable(
+    view: View, account_id: str, known: Known = None
+) -> tuple[bytes, deleted_mailboxes.Cleared]:
     """What reads of messages need: the account's prefix, and mailboxes that are being cleared."""
     prefix = prefix_of(account_id)
-    return prefix, deleted_mailboxes.being_cleared(view, prefix, account(view, account_id))
+    return prefix, deleted_mailboxes.being_cleared(view, prefix, known or account(view, account_id))
 
 
 def _body_row(index: int, ordinal: int, blob: record_pb2.BlobRecord) -> BodyRow:
@@ -357,9 +365,10 @@ def pointed_at(
 def _stored_at(
     view: View, prefix: bytes, targets: Sequence[bytes], cleared: deleted_mailboxes.Cleared
 ) -> list[bytes]:
-    stored = view.get_many(keys.messages_named(prefix, targets))
-    found = [each and deleted_mailboxes.stored_message(each, cleared) for each in stored]
-    assert None not in found, "an index row names a message that is not there"
+    found = view.get_many(keys.messages_named(prefix, targets))
+    if cleared:
+        found = [each and deleted_mailboxes.stored_message(each, cleared) for each in found]
+    assert all(found), "an index row names a message that is not there"
     return cast("list[bytes]", found)
 
 

@@ -179,14 +179,7 @@ class Lists:
 
     def _fitting(self, page: queries.MessagePage, show: convert.Messages) -> list[bytes]:
         """Its first messages, serialized: as many as a reply takes."""
-        fitting: list[bytes] = []
-        room, summary = ReplyRoom(), self._summaries.of
-        for stored in page.stored:
-            message = summary(stored, show)
-            if not room.take(len(message)):
-                break
-            fitting.append(message)
-        return fitting
+        return self._summaries.of(page.stored, show, ReplyRoom().left_bytes)
 
     async def ListUids(self, request: pb.ListUidsRequest, call: Call) -> pb.ListUidsResponse:
         """A page walks at most queries.UIDS_MAX rows, so that no call holds up the others."""

@@ -7,7 +7,9 @@ stores another record.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections import OrderedDict
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.services import convert
@@ -16,7 +18,7 @@ from mailraft.wire.server.ready import tag
 from mailraft.wire.varints import varint
 
 # Of all that a node keeps; past it what came first goes. A larger one is made each time.
-KEPT_BYTES_MAX = 8 * 1024 * 1024
+KEPT_BYTES_MAX = 32 * 1024 * 1024
 ONE_BYTES_MAX = 4 * 1024
 _OVERHEAD_BYTES = 256  # of an entry, about
 
@@ -24,7 +26,8 @@ _OVERHEAD_BYTES = 256  # of an entry, about
 _TAG = tag(message_service_pb2.ListMessagesResponse.DESCRIPTOR.fields_by_name["messages"])
 
 
-class _Summary(NamedTuple):
+@dataclass(slots=True)
+class _Summary:
     in_reply: bytes
     places: tuple[tuple[int, int], ...]  # mailboxes, and the UIDVALIDITY of each
     size_bytes: int  # of memory, about
@@ -34,17 +37,26 @@ class Summaries:
     """Of one node, all its shards: equal records look the same to all their readers."""
 
     def __init__(self) -> None:
-        self._kept: dict[tuple[int, bytes], _Summary] = {}
+        self._kept: OrderedDict[tuple[int, bytes], _Summary] = OrderedDict()
         self._bytes = 0
 
-    def of(self, stored: bytes, show: convert.Messages) -> bytes:
-        """The message of a stored record, as it lies in the reply of a list of messages."""
-        key = show.shown, stored
-        found = self._kept.get(key)
-        if found is None or not show.agrees(found.places):
-            found = _made(stored, show)
-            self._keep(key, found)
-        return found.in_reply
+    def of(self, records: Sequence[bytes], show: convert.Messages, bytes_max: int) -> list[bytes]:
+        """The messages of stored records, as they lie in the reply of a list of messages: as many
+        as fit, and at least one.
+        """
+        messages: list[bytes] = []
+        kept, shown, agreed = self._kept.get, show.shown, None
+        for stored in records:
+            found = kept((shown, stored))
+            if found is None or (found.places != agreed and not show.agrees(found.places)):
+                found = _made(stored, show)
+                self._keep((shown, stored), found)
+            agreed = found.places
+            bytes_max -= len(found.in_reply)
+            if bytes_max < 0 and messages:
+                break
+            messages.append(found.in_reply)
+        return messages
 
     def _keep(self, key: tuple[int, bytes], made: _Summary) -> None:
         if made.size_bytes > ONE_BYTES_MAX:
@@ -53,7 +65,7 @@ class Summaries:
         self._bytes += made.size_bytes - (replaced.size_bytes if replaced else 0)
         self._kept[key] = made
         while self._bytes > KEPT_BYTES_MAX:
-            self._bytes -= self._kept.pop(next(iter(self._kept))).size_bytes
+            self._bytes -= self._kept.popitem(last=False)[1].size_bytes
 
 
 def _made(stored: bytes, show: convert.Messages) -> _Summary:

@@ -99,7 +99,8 @@ def record(number: int) -> bytes:
 def shown(summaries_: Summaries, view: Any, number: int) -> message_pb2.Message:
     """As a list shows it."""
     show = convert.Messages(view, ALICE, message_pb2.MESSAGE_VIEW_BASIC)
-    reply = message_service_pb2.ListMessagesResponse.FromString(summaries_.of(record(number), show))
+    [made] = summaries_.of([record(number)], show, 0)
+    reply = message_service_pb2.ListMessagesResponse.FromString(made)
     [message] = reply.messages
     return message
 
