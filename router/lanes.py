@@ -365,7 +365,12 @@ class Lanes:
     ) -> Sequence[delivery_pb2.DeliveryResult]:
         request = delivery_pb2.DeliverMessagesRequest(deliveries=items, write_options=write_options)
         response = await self._nodes.node(place).unary(
-            _DELIVER, request, _left_s(end_s), self._nodes.metadata(), request.ByteSize()
+            _DELIVER,
+            request,
+            _left_s(end_s),
+            self._nodes.metadata(),
+            request.ByteSize(),
+            frequent=True,
         )
         assert isinstance(response, delivery_pb2.DeliverMessagesResponse)
         for result in response.results[:1]:
@@ -383,7 +388,12 @@ class Lanes:
                 metadata = (*metadata, (tracing.TRACEPARENT_KEY, only.traceparent))
             return [
                 await node.unary(
-                    only.method, only.request, _left_s(end_s), metadata, only.size_bytes
+                    only.method,
+                    only.request,
+                    _left_s(end_s),
+                    metadata,
+                    only.size_bytes,
+                    frequent=True,
                 )
             ]
         request = batch_pb2.ExecuteRequest()
@@ -393,7 +403,9 @@ class Lanes:
             inner = getattr(added, item.method.batch_field)
             inner.SetInParent()
             inner.CopyFrom(item.request)
-        response = await node.unary(_EXECUTE, request, _left_s(end_s), metadata, request.ByteSize())
+        response = await node.unary(
+            _EXECUTE, request, _left_s(end_s), metadata, request.ByteSize(), frequent=True
+        )
         assert isinstance(response, batch_pb2.ExecuteResponse)
         return [_opened(result) for result in response.results[:]]
 

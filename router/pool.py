@@ -14,8 +14,9 @@ from google.protobuf.message import Message
 from mailraft.router.routing.failures import UnreachableError
 from mailraft.router.routing.loads import Loads
 from mailraft.router.routing.methods import Method
+from mailraft.router.tunnel import Tunnel
 from mailraft.wire import credentials as wire_credentials
-from mailraft.wire import errors
+from mailraft.wire import errors, tracing
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -43,6 +44,10 @@ class Node:
         self._channel, self._loads = channel, loads
         self._callables: dict[Method, Any] = {}
         self._connecting: asyncio.Task[None] | None = None
+        self._closed = False
+        self._wanted = 0  # calls that could have used a new tunnel
+        self._tunnel: Tunnel | None = None  # the newest
+        self._tunnels: set[asyncio.Task[None]] = set()  # those that have not ended
 
     async def unary(
         self,
@@ -51,22 +56,36 @@ class Node:
         timeout_s: float,
         metadata: Metadata,
         size_bytes: int = 0,
+        *,
+        frequent: bool = False,
     ) -> Message:
-        """One call, one try.
+        """One call, one try. frequent: more will follow, and on nobody's behalf: it goes through a
+        tunnel, if one is open.
 
         Raises OverloadedError or UnreachableError (not sent), LostError (fate not known), or what
         the node answers.
         """
         with self._slot(size_bytes):
             await self._connect(timeout_s)
-            began_s = time.monotonic()
+            began_s, tunnel = time.monotonic(), self._tunnel
+            response: Message
             try:
-                response: Message = await self._callable(method)(
-                    request, timeout=timeout_s, metadata=metadata
-                )
+                if frequent and tunnel is not None and tunnel.takes(size_bytes):
+                    parent = dict(metadata).get(tracing.TRACEPARENT_KEY, "")
+                    raw = await tunnel.call(
+                        method.path, request.SerializeToString(), timeout_s, parent
+                    )
+                    response = method.response.FromString(raw)
+                else:
+                    call = self._callable(method)
+                    response = await call(request, timeout=timeout_s, metadata=metadata)
             except grpc.aio.AioRpcError as error:
                 raise self.failure(error, began_s) from None
+            except errors.MailraftError as error:
+                raise self._loads.failure(self.address, error, began_s) from None
             self._loads.answered(self.address)
+            if frequent and (self._tunnel is None or self._tunnel.next_s <= began_s):
+                self._open_tunnel()
             return response
 
     async def stream(
@@ -103,9 +122,24 @@ class Node:
     async def close(self, grace_s: float | None = None) -> None:
         if grace_s is None and self._connecting is not None:
             self._connecting.cancel()
+        self._closed = True
+        if self._tunnel is not None:
+            self._tunnel.retire()
+        if grace_s is None:
+            for task in self._tunnels:
+                task.cancel()
         await self._channel.close(grace_s)
+        if self._tunnels:
+            await asyncio.wait(self._tunnels)
 
     # ---- inside ----------------------------------------------------------------------------------
+
+    def _open_tunnel(self) -> None:
+        self._wanted += 1
+        if Tunnel.pays(self._wanted) and not self._closed:
+            self._tunnel = Tunnel(self._channel)
+            self._tunnels.add(self._tunnel.task)
+            self._tunnel.task.add_done_callback(self._tunnels.discard)
 
     @contextmanager
     def _slot(self, size_bytes: int) -> Iterator[None]:

@@ -27,7 +27,7 @@ from mailraft.v1 import blob_pb2, change_pb2, cluster_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, metadata
 from mailraft.wire.deadlines import passed_on
-from mailraft.wire.server import access
+from mailraft.wire.server import access, tunnel
 from mailraft.wire.server.audit import AuditLog
 from mailraft.wire.server.callers import Admission, CallerLimits, Callers
 from mailraft.wire.server.incoming import drain
@@ -130,9 +130,10 @@ async def serve(
         interceptors=[interceptor],
     )
     health, stopping = Health(SERVICES), asyncio.Event()
-    server.add_generic_rpc_handlers((*handlers(dispatcher, stopping), health.handler()))
+    served = handlers(dispatcher, stopping)
+    server.add_generic_rpc_handlers((*served, tunnel.handler(served, stopping), health.handler()))
     reflection.enable_server_reflection(
-        (*SERVICES, HEALTH_SERVICE, reflection.SERVICE_NAME), server
+        (*SERVICES, tunnel.SERVICE, HEALTH_SERVICE, reflection.SERVICE_NAME), server
     )
     port = wire_credentials.add_port(server, address, credentials)
     await server.start()

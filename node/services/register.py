@@ -37,6 +37,7 @@ from mailraft.v1 import (
     mailbox_pb2,
     message_service_pb2,
 )
+from mailraft.wire.server import tunnel
 
 
 def services_of(node: Node, maps: Maps, version: str, stopping: asyncio.Event) -> list[Service]:
@@ -131,13 +132,15 @@ async def register(
     stopping: set before server.stop(), it ends the streams that have no end of their own.
     extra: services of the composition root.
     """
-    services = [*services_of(node, maps, version, stopping or asyncio.Event()), *extra]
-    server.add_generic_rpc_handlers(tuple(generic_handler(each, node) for each in services))
+    stopping = stopping or asyncio.Event()
+    services = [*services_of(node, maps, version, stopping), *extra]
+    handlers = [generic_handler(each, node) for each in services]
+    server.add_generic_rpc_handlers((*handlers, tunnel.handler(handlers, stopping)))
     names = [each.descriptor.full_name for each in services]
     servicer = health.aio.HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
     reflection.enable_server_reflection(
-        (*names, health.SERVICE_NAME, reflection.SERVICE_NAME), server
+        (*names, tunnel.SERVICE, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
     for name in ("", *names):
         await servicer.set(name, health_pb2.HealthCheckResponse.SERVING)

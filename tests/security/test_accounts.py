@@ -36,6 +36,7 @@ IN_PARTS = {
     "/mailraft.v1.MessageService/DeliverMessages",
     "/mailraft.v1.BatchService/Execute",
     "/mailraft.v1.MessageService/Watch",
+    "/mailraft.v1.TunnelService/Tunnel",
 }
 
 

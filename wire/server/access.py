@@ -58,6 +58,7 @@ _MAIL_CALLS = {
     ),
     "BlobService": "GetBlob UploadBlob DownloadBlob GetStructure",
     "BatchService": "Execute",
+    "TunnelService": "Tunnel",
     "LoginService": (
         "SetPassword DeletePassword ListPasswords CheckPassword SetAlias DeleteAlias GetAlias "
         "ListAliases"

@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 from mailraft.v1 import batch_pb2, delivery_pb2
 from mailraft.wire import errors, limits, tracing
 from mailraft.wire.credentials import MESSAGE_ROOM_BYTES
-from mailraft.wire.server import access
+from mailraft.wire.server import access, tunnel
 from mailraft.wire.server.access import Decision, Principal, Role
 from mailraft.wire.server.accounts import narrowed
 from mailraft.wire.server.callers import Admission, Callers, Open, Share
@@ -65,7 +65,7 @@ class Interceptor(_Interceptor):
         super().__init__()
         self.record, self.callers, self.admission = record, callers, admission
         self._ended, self._stream_began = tuple(ended), tuple(stream_began)
-        self._made: dict[str, Handler] = {}  # by path
+        self._made: dict[str, _Method] = {}  # by path
 
     async def intercept_service(
         self,
@@ -78,8 +78,16 @@ class Interceptor(_Interceptor):
             handler = await continuation(handler_call_details)
             if handler is None:
                 return None  # nothing is served by this name
-            made = self._made[path] = _Method(self, path, handler).handler
-        return made
+            made = self._made[path] = _Method(self, path, handler)
+        return made.handler
+
+    async def carry(self, call: tunnel.Carried, handler: Handler) -> bytes:
+        """The serialized response to a call in a tunnel. Aborts it as any other."""
+        made = self._made.get(call.method)
+        if made is None:
+            made = self._made[call.method] = _Method(self, call.method, handler)
+        response: bytes = handler.response_serializer(await made.handler.stream_unary(None, call))
+        return response
 
     def begin(self, call: ServedCall) -> None:
         """A call that may go on."""
@@ -195,10 +203,9 @@ class _Method:
             bytes_max = None if of_node else _REQUEST_MAX_BYTES
             opened = callers.open(share, self._admission, streaming=self._streaming)
             if self._many_requests:
-                requests = Incoming(self._parsed, context, callers, share, bytes_max)
-                requests.is_upload = self._uploads
-                return opened, requests, None
-            raw = await received(context, share, bytes_max)
+                return opened, self._requests(context, share, bytes_max), None
+            carried = isinstance(context, tunnel.Carried)
+            raw = context.request if carried else await received(context, share, bytes_max)
             callers.take(share, "bytes", len(raw))
             opened.hold(len(raw))
             request = self._parsed(raw)
@@ -223,6 +230,16 @@ class _Method:
             if opened is not None:
                 opened.close()
             raise
+
+    def _requests(self, context: Any, share: Share | None, bytes_max: int | None) -> Any:
+        """What the handler of a stream of requests gets."""
+        callers = self._server.callers
+        if self._path == tunnel.PATH:  # its bytes are taken from the share call by call
+            calls = Incoming(self._parsed, context, callers, None, bytes_max)
+            return tunnel.Admitted(calls, self._server.carry)
+        requests = Incoming(self._parsed, context, callers, share, bytes_max)
+        requests.is_upload = self._uploads
+        return requests
 
     def _parsed(self, raw: bytes) -> Any:
         """Raises BadFieldError. A handler that parses nothing (it refuses) gets the bytes."""

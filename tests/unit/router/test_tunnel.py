@@ -1,0 +1,257 @@
+"""Calls through a tunnel end as they would have alone: a pool and a server with an Interceptor."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import grpc
+import pytest
+from tests.unit.router.fakes import INSECURE, method
+
+from mailraft.router import tunnel
+from mailraft.router.pool import Pool
+from mailraft.router.routing.failures import LostError, NoAnswerError
+from mailraft.v1 import error_pb2, tunnel_pb2, tunnel_pb2_grpc
+from mailraft.v1.message_service_pb2 import GetMessageRequest, GetMessageResponse
+from mailraft.wire import errors, limits
+from mailraft.wire.credentials import SERVER_OPTIONS, add_port, open_channel
+from mailraft.wire.server import tunnel as served_tunnel
+from mailraft.wire.server.callers import Admission, CallerLimits, Callers
+from mailraft.wire.server.interceptor import Interceptor
+from mailraft.wire.server.observed import ServedCall
+
+GET = method("GetMessage")
+PATIENT_S = 50.0
+CARRIED, ALONE = "carried", "alone"
+
+
+class Scene:
+    """A server whose GetMessage does what the message's id says, and answers how it came."""
+
+    def __init__(self, *, tunnels: bool) -> None:
+        self.stopping, self.gate = asyncio.Event(), asyncio.Event()
+        self.waiting: asyncio.Queue[Any] = asyncio.Queue()  # contexts, at the gate
+        self.ended: dict[str, asyncio.Queue[str]] = defaultdict(asyncio.Queue)  # codes by method
+        self.admission = Admission(1_000, 1_000)
+        interceptor = Interceptor(
+            lambda _: None,
+            Callers(CallerLimits()),
+            [self._ended],
+            admission=self.admission,
+        )
+        self.server = grpc.aio.server(options=list(SERVER_OPTIONS), interceptors=[interceptor])
+        handler = grpc.unary_unary_rpc_method_handler(
+            self._get, GetMessageRequest.FromString, GetMessageResponse.SerializeToString
+        )
+        generic = grpc.method_handlers_generic_handler(GET.service, {GET.name: handler})
+        self.server.add_generic_rpc_handlers((generic,))
+        if tunnels:
+            self.server.add_generic_rpc_handlers((served_tunnel.handler([generic], self.stopping),))
+        self.address = f"127.0.0.1:{add_port(self.server, '127.0.0.1:0', INSECURE)}"
+        self.pool = Pool(INSECURE)
+        self.node = self.pool.node(self.address)
+
+    def _ended(self, call: ServedCall) -> None:
+        self.ended[call.method.partition("/")[2]].put_nowait(call.code)
+
+    async def _get(self, request: GetMessageRequest, context: Any) -> GetMessageResponse:
+        match request.message_id:
+            case "wait":
+                self.waiting.put_nowait(context)
+                await self.gate.wait()
+            case "refuse":
+                raise errors.NotLeaderError(detail=error_pb2.NotLeader(term=7))
+            case "large":
+                return GetMessageResponse(state="x" * 3_000_000)
+        carried = isinstance(context, served_tunnel.Carried)
+        return GetMessageResponse(state=CARRIED if carried else ALONE)
+
+    async def get(self, what: str = "", timeout_s: float = PATIENT_S) -> str:
+        request, metadata = GetMessageRequest(message_id=what), [("traceparent", "ours")]
+        response: Any = await self.node.unary(
+            GET, request, timeout_s, metadata, len(what), frequent=True
+        )
+        return str(response.state)
+
+    async def opened(self) -> None:
+        while await self.get() != CARRIED:
+            pass
+
+    async def held(self) -> asyncio.Task[str]:
+        """A call that waits at the gate."""
+        task = asyncio.create_task(self.get("wait"))
+        await self.waiting.get()
+        return task
+
+
+@asynccontextmanager
+async def serving(*, tunnels: bool = True) -> AsyncIterator[Scene]:
+    """A scene whose tunnel is open, if it has tunnels."""
+    scene = Scene(tunnels=tunnels)
+    await scene.server.start()
+    try:
+        async with asyncio.timeout(PATIENT_S):
+            await scene.node._channel.channel_ready()
+            for _ in range(tunnel.AFTER_CALLS):
+                assert await scene.get() == ALONE
+            if tunnels:
+                await scene.opened()
+            yield scene
+    finally:
+        await scene.pool.close()
+        await scene.server.stop(None)
+
+
+@asynccontextmanager
+async def by_hand(scene: Scene) -> AsyncIterator[Any]:
+    """An open tunnel of a generated stub."""
+    async with open_channel(scene.address, INSECURE) as channel:
+        stub: Any = tunnel_pb2_grpc.TunnelServiceStub(channel)
+        stream = stub.Tunnel()
+        assert (await stream.read()).opened
+        yield stream
+
+
+def asking(what: str, call_id: int = 1, timeout_ms: int = 50_000) -> tunnel_pb2.TunnelRequest:
+    """A GetMessage."""
+    request = GetMessageRequest(message_id=what).SerializeToString()
+    return tunnel_pb2.TunnelRequest(
+        call_id=call_id, method=GET.path, request=request, timeout_ms=timeout_ms
+    )
+
+
+async def test_a_server_without_tunnels_is_called_directly() -> None:
+    """Each call once, and the server is not suspected for it."""
+    async with serving(tunnels=False) as scene:
+        assert scene.node._tunnel is not None
+        await scene.node._tunnel.task
+        assert not scene.pool.loads.any_suspect()
+        assert [await scene.get() for _ in range(3)] == [ALONE] * 3
+        assert scene.ended["GetMessage"].qsize() == tunnel.AFTER_CALLS + 3
+
+
+async def test_a_slow_call_holds_up_no_other() -> None:
+    """It has its deadline and its trace, and counts as open."""
+    async with serving() as scene:
+        slow = asyncio.create_task(scene.get("wait"))
+        context = await scene.waiting.get()
+        assert limits.DEADLINE_DEFAULT_MS / 1000 < context.time_remaining() <= PATIENT_S
+        assert dict(context.invocation_metadata())["traceparent"] == "ours"
+        assert await scene.get() == CARRIED
+        assert scene.admission.calls == 1
+        scene.gate.set()
+        assert await slow == CARRIED
+
+
+async def test_an_error_is_of_its_own_call() -> None:
+    """With its detail, and counted under its method."""
+    async with serving() as scene:
+        scene.ended.clear()
+        with pytest.raises(errors.NotLeaderError) as raised:
+            await scene.get("refuse")
+        assert raised.value.detail == error_pb2.NotLeader(term=7)
+        assert await scene.ended["GetMessage"].get() == raised.value.code.name
+        assert await scene.get() == CARRIED
+
+
+async def test_what_has_no_room_in_it_goes_alone() -> None:
+    """A large request, and a call too many."""
+    async with serving() as scene:
+        assert await scene.get("x" * (tunnel.REQUEST_MAX_BYTES + 1)) == ALONE
+        held = [await scene.held() for _ in range(limits.TUNNEL_CALLS_MAX)]
+        assert await scene.get() == ALONE
+        scene.gate.set()
+        assert set(await asyncio.gather(*held)) == {CARRIED}
+
+
+async def test_a_call_that_is_given_up_takes_no_other_with_it() -> None:
+    """Cancelled, or past its deadline: then what it did is not known."""
+    async with serving() as scene:
+        patient, cancelled = await scene.held(), await scene.held()
+        cancelled.cancel()
+        with pytest.raises(NoAnswerError):
+            await scene.get("wait", 0.01)
+        scene.gate.set()
+        assert await patient == CARRIED
+
+
+async def test_a_server_that_dies_ends_the_calls() -> None:
+    """As lost, not as late and not as refused."""
+    async with serving() as scene:
+        held = await scene.held()
+        await scene.server.stop(None)
+        with pytest.raises(LostError) as raised:
+            await held
+        assert type(raised.value) is LostError
+        assert scene.pool.loads.suspect(scene.address)
+
+
+async def test_a_server_that_stops_answers_what_it_has_begun() -> None:
+    """It begins no more, and no tunnel keeps it from stopping."""
+    async with serving() as scene:
+        held = await scene.held()
+        scene.stopping.set()
+        with pytest.raises(errors.ShuttingDownError):
+            await scene.get()
+        scene.gate.set()
+        assert await held == CARRIED
+        assert await scene.ended["Tunnel"].get() == "OK"
+
+
+async def test_an_old_tunnel_makes_way_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its calls are answered first."""
+    monkeypatch.setattr(tunnel, "REST_S", 0.0)
+    async with serving() as scene:
+        held, old = await scene.held(), scene.node._tunnel
+        assert old is not None
+        old.retire()
+        await scene.opened()
+        scene.gate.set()
+        assert await held == CARRIED
+        await old.task
+        assert await scene.ended["Tunnel"].get() == "OK"
+
+
+async def test_a_caller_that_goes_leaves_nothing_running() -> None:
+    """Neither here nor at the server."""
+    async with serving() as scene:
+        held = await scene.held()
+        scene.ended.clear()
+        await scene.pool.close()
+        with pytest.raises(LostError):
+            await held
+        assert await scene.ended["GetMessage"].get() == "CANCELLED"
+        await scene.ended["Tunnel"].get()
+        assert (scene.admission.calls, scene.admission.streams) == (0, 0)
+
+
+async def test_a_server_reads_no_more_than_it_has_room_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next is begun when one has ended, here at its deadline."""
+    monkeypatch.setattr(limits, "TUNNEL_CALLS_MAX", 1)
+    async with serving() as scene, by_hand(scene) as stream:
+        await stream.write(asking("wait", 1, timeout_ms=100))
+        await stream.write(asking("", 2))
+        await stream.done_writing()
+        late, answered, last = [await stream.read() for _ in range(3)]
+        assert (late.call_id, answered.call_id, last.closed) == (1, 2, True)
+        assert type(errors.from_status(late.error)) is errors.TimedOutError
+
+
+async def test_the_tunnel_of_a_caller_that_reads_nothing_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its calls and their responses are not kept for ever."""
+    async with serving() as scene, by_hand(scene) as stream:
+        await stream.write(asking("wait", 1))
+        await scene.waiting.get()
+        scene.ended.clear()
+        monkeypatch.setattr(served_tunnel, "SLOW_READER_S", 0.05)
+        await stream.write(asking("large", 2))
+        assert [await scene.ended["GetMessage"].get() for _ in range(2)] == ["OK", "CANCELLED"]
+        with suppress(grpc.aio.AioRpcError):
+            await stream.read()
+        assert await stream.code() is grpc.StatusCode.RESOURCE_EXHAUSTED

@@ -1,0 +1,193 @@
+"""TunnelService at a server: unary calls that come as messages of one stream.
+
+Each is handed to the interceptor with a context of its own, and so takes the way of a call that
+came alone: nothing about callers, limits or metrics is decided here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, NamedTuple, NoReturn
+
+import grpc
+from google.rpc import status_pb2
+
+from mailraft.v1 import tunnel_pb2 as pb
+from mailraft.wire import errors, limits, tracing
+from mailraft.wire.server.incoming import Incoming
+
+SERVICE = pb.DESCRIPTOR.services_by_name["TunnelService"].full_name
+PATH = f"/{SERVICE}/Tunnel"
+# The tunnel of a caller that reads nothing for so long ends.
+SLOW_READER_S = 30.0
+
+# Without a reason, as from gRPC itself: DEADLINE_EXCEEDED of the API says that nothing was done.
+_TOO_LATE = status_pb2.Status(
+    code=grpc.StatusCode.DEADLINE_EXCEEDED.value[0], message="no answer in time"
+)
+
+Metadata = Sequence[tuple[str, Any]]
+
+
+class Carried:
+    """A call in a tunnel. Stands where the ServicerContext of grpc.aio stands."""
+
+    def __init__(self, asked: pb.TunnelRequest, tunnel: Tunnel) -> None:
+        self.method, self.request = asked.method, asked.request
+        self.status: status_pb2.Status | None = None  # once it is aborted
+        self._tunnel, self._traceparent = tunnel, asked.traceparent
+        self._end_s = time.monotonic() + (asked.timeout_ms or limits.DEADLINE_DEFAULT_MS) / 1000
+
+    def auth_context(self) -> Any:
+        return self._tunnel.shown
+
+    def peer(self) -> str:
+        return self._tunnel.peer
+
+    def invocation_metadata(self) -> Metadata:
+        if not self._traceparent:
+            return self._tunnel.metadata
+        return ((tracing.TRACEPARENT_KEY, self._traceparent), *self._tunnel.metadata)
+
+    def time_remaining(self) -> float:
+        return max(0.0, self._end_s - time.monotonic())
+
+    def code(self) -> int:
+        return 0 if self.status is None else int(self.status.code)
+
+    async def read(self) -> None:
+        """Nothing follows its request."""
+
+    async def abort(self, _code: grpc.StatusCode, _message: str, trailers: Metadata) -> NoReturn:
+        """As errors.abort calls it."""
+        self.status = status_pb2.Status.FromString(dict(trailers)[errors.STATUS_DETAILS_KEY])
+        raise grpc.aio.AbortError
+
+
+class Admitted(NamedTuple):
+    """What the interceptor gives a tunnel: its requests, and Interceptor.carry."""
+
+    requests: Incoming
+    carry: Callable[[Carried, Any], Awaitable[bytes]]
+
+
+def handler(
+    services: Sequence[grpc.GenericRpcHandler[Any, Any]], stopping: asyncio.Event
+) -> grpc.GenericRpcHandler[Any, Any]:
+    """Of tunnels to the unary methods of these services. They end when `stopping` is set."""
+    unary: dict[str, Any] = {}  # by path
+
+    async def find(call: Any) -> Any:
+        for each in services if call.method.startswith("/mailraft.v1.") else ():
+            found = each.service(call)
+            if found is not None and found.unary_unary is not None:
+                return unary.setdefault(call.method, found)
+        why = "a tunnel carries unary calls of mailraft.v1"
+        return await errors.abort(call, errors.UnimplementedError(why))
+
+    async def run(admitted: Admitted, context: Any) -> None:
+        async def serve(call: Carried) -> bytes:
+            return await admitted.carry(call, unary.get(call.method) or await find(call))
+
+        await Tunnel(context, serve, stopping).run(admitted.requests)
+
+    made = grpc.stream_stream_rpc_method_handler(
+        run, pb.TunnelRequest.FromString, pb.TunnelResponse.SerializeToString
+    )
+    return grpc.method_handlers_generic_handler(SERVICE, {"Tunnel": made})
+
+
+class Tunnel:
+    """One stream. serve: answers a call with its serialized response, or aborts it."""
+
+    def __init__(
+        self, context: Any, serve: Callable[[Carried], Awaitable[bytes]], stopping: asyncio.Event
+    ) -> None:
+        self.shown = context.auth_context()
+        self.peer: str = context.peer()
+        self.metadata: Metadata = tuple(context.invocation_metadata() or ())
+        self._context, self._serve, self._stopping = context, serve, stopping
+        self._calls: set[asyncio.Task[None]] = set()
+        self._room = asyncio.Semaphore(limits.TUNNEL_CALLS_MAX)
+        self._writing = asyncio.Lock()
+        self._broken: asyncio.Future[BaseException] = asyncio.Future()
+
+    async def run(self, requests: Incoming) -> None:
+        """Until the caller ends its side or the server stops, and all calls are answered."""
+        self._begin(self._write(pb.TunnelResponse(opened=True)))
+        reading = asyncio.create_task(self._read(requests))
+        stop = asyncio.create_task(self._stopping.wait())
+        try:
+            await self._first_of(reading, stop)
+            while self._calls:
+                await self._first_of(*self._calls)
+            reading.cancel()
+            await self._first_of(self._begin(self._write(pb.TunnelResponse(closed=True))))
+        except grpc.aio.BaseError:
+            return  # its caller has gone
+        finally:
+            for task in (reading, stop, *self._calls):
+                task.cancel()
+
+    async def _first_of(self, *tasks: asyncio.Future[Any]) -> None:
+        await asyncio.wait((*tasks, self._broken), return_when=asyncio.FIRST_COMPLETED)
+        if self._broken.done():
+            raise self._broken.result()
+
+    def _break(self, error: BaseException) -> None:
+        if not self._broken.done():
+            self._broken.set_result(error)
+
+    def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._calls.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        """`closed` must not follow an answer that is missing."""
+        self._calls.discard(task)
+        if task.cancelled():
+            self._break(errors.UnavailableError("a call in the tunnel was cancelled"))
+        elif error := task.exception():
+            self._break(error)
+
+    async def _read(self, requests: Incoming) -> None:
+        try:
+            await self._room.acquire()
+            async for asked in requests:
+                self._begin(self._answer(asked.call_id, Carried(asked, self)))
+                await self._room.acquire()
+        except Exception as error:  # noqa: BLE001 - `run` raises it
+            self._break(error)
+
+    async def _answer(self, call_id: int, call: Carried) -> None:
+        answer = await self._outcome(call)
+        answer.call_id = call_id
+        await self._write(answer)
+        self._room.release()
+
+    async def _outcome(self, call: Carried) -> pb.TunnelResponse:
+        if self._stopping.is_set():
+            return pb.TunnelResponse(error=errors.ShuttingDownError().to_status())
+        try:
+            async with asyncio.timeout(call.time_remaining()):
+                return pb.TunnelResponse(response=await self._serve(call))
+        except grpc.aio.AbortError:
+            return pb.TunnelResponse(error=call.status)
+        except TimeoutError:
+            return pb.TunnelResponse(error=_TOO_LATE)
+
+    async def _write(self, response: pb.TunnelResponse) -> None:
+        async with self._writing:
+            timer = asyncio.get_running_loop().call_later(SLOW_READER_S, self._unread)
+            try:
+                await self._context.write(response)
+            finally:
+                timer.cancel()
+
+    def _unread(self) -> None:
+        why = f"Tunnel: its responses were not read for {SLOW_READER_S:.0f} s"
+        self._break(errors.OverloadedError(why))
