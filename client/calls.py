@@ -303,14 +303,14 @@ def get_blob(
     account_id: str, message_id: str, offset: int, length: int | None
 ) -> blob_pb2.GetBlobRequest:
     """Bytes of a message, as many as one call brings."""
-    return blob_pb2.GetBlobRequest(
-        account_id=account_id,
-        message_id=message_id,
-        offset_bytes=offset,
-        length_bytes=0 if length is None else min(length, GET_BLOB_MAX_BYTES),
-        accept_zstd=True,
-        accept_dictionary=bodies.MAIL_DICTIONARY,
-    )
+    request = blob_pb2.GetBlobRequest()
+    request.accept_zstd, request.accept_dictionary = True, bodies.MAIL_DICTIONARY
+    request.account_id, request.message_id = account_id, message_id
+    if offset:
+        request.offset_bytes = offset
+    if length is not None:
+        request.length_bytes = min(length, GET_BLOB_MAX_BYTES)
+    return request
 
 
 def missing_bytes(size_bytes: int, offset: int, length: int | None, got_bytes: int) -> int:

@@ -13,20 +13,26 @@ from mailraft.wire import errors
 class Interrupt(AbstractContextManager["Interrupt"]):
     """Around what a task awaits, which `end` has raise an error instead.
 
-    among: all that wait for the same, each with when it began.
+    among: all that wait for the same, each with when it began. loop: the running one, if it is
+    known; to look it up takes a system call.
 
     Does it as asyncio.timeout does, without a timer: one for each call would cost a delivery more
     than its way through the rest of the router.
     """
 
-    __slots__ = ("_among", "_began_s", "_cancelling", "_error", "_task")
+    __slots__ = ("_among", "_began_s", "_cancelling", "_error", "_loop", "_task")
 
-    def __init__(self, among: dict[Interrupt, float], began_s: float = 0.0) -> None:
-        self._among, self._began_s = among, began_s
+    def __init__(
+        self,
+        among: dict[Interrupt, float],
+        began_s: float = 0.0,
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
+        self._among, self._began_s, self._loop = among, began_s, loop
         self._error: errors.MailraftError | None = None  # None: nobody has ended it
 
     def __enter__(self) -> Self:
-        task = asyncio.current_task()
+        task = asyncio.current_task(self._loop) or asyncio.current_task()
         assert task is not None
         self._task, self._cancelling = task, task.cancelling()
         self._among[self] = self._began_s

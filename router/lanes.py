@@ -108,6 +108,7 @@ class Lane(Generic[Item, Result]):
     _waiting_bytes: int = 0
     _in_flight: dict[asyncio.Task[None], int] = field(default_factory=dict)  # how many items each
     _scheduled: bool = False
+    _loop: asyncio.AbstractEventLoop | None = None  # to look it up takes a system call
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     # What has no result yet, as it came, and the one timer for all: it goes off for the first
     # deadline. A timer for each item would cost it more than its place in a batch.
@@ -139,7 +140,8 @@ class Lane(Generic[Item, Result]):
         self, item: Item, size_bytes: int, deadline_s: float, units: int
     ) -> Waiting[Item, Result]:
         """The first half of `submit`; `result` or `leave` has to follow."""
-        done: asyncio.Future[Result] = asyncio.Future()
+        loop = self._loop = self._loop or asyncio.get_running_loop()
+        done: asyncio.Future[Result] = loop.create_future()
         waiting = Waiting(item, size_bytes, units, deadline_s, done)
         if (
             len(self._queue) >= WAITING_ITEMS_MAX

@@ -45,10 +45,11 @@ class Bodies(Base):
             return b""
         request = calls.get_blob(account_id, message_id, offset, length)
         reply: blob_pb2.GetBlobResponse = await self._read(request, args)
-        data = content.decode(reply.content)
-        if len(data) == reply.size_bytes and reply.content.WhichOneof("encoding") == "raw":
+        came, size_bytes = reply.content, reply.size_bytes
+        data = content.decode(came)
+        if len(data) == size_bytes and came.HasField("raw"):
             content.verify_sha256(hashlib.sha256(data).digest(), reply.sha256)
-        missing = calls.missing_bytes(reply.size_bytes, offset, length, len(data))
+        missing = calls.missing_bytes(size_bytes, offset, length, len(data))
         if not missing:
             return data
         body = bytearray(data)

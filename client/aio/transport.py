@@ -35,6 +35,7 @@ class Transport:
         self._dispatcher: Dispatcher | None = None
         self._watches: Watches | None = None
         self._connecting: asyncio.Task[None] | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None  # of the connections
         self._closed = False
         self._waiting: dict[Interrupt, float] = {}  # calls that are not in their caller's hands
 
@@ -52,7 +53,7 @@ class Transport:
     async def unary(self, request: Any, deadline_s: float) -> Any:
         """The reply to a request, after as many tries as it takes and the deadline allows."""
         method, end_s = method_of(request), time.monotonic() + deadline_s
-        with Interrupt(self._waiting), tracing.span(method.name):
+        with Interrupt(self._waiting, 0.0, self._loop), tracing.span(method.name):
             dispatcher = self._dispatcher or await self._connected(end_s)
             return await dispatcher.unary(method, request, end_s)
 
@@ -117,7 +118,7 @@ class Transport:
     ) -> delivery_pb2.DeliveryResult:
         """One result a recipient, in their order."""
         end_s = time.monotonic() + deadline_s
-        with Interrupt(self._waiting):
+        with Interrupt(self._waiting, 0.0, self._loop):
             dispatcher = self._dispatcher or await self._connected(end_s)
             return await dispatcher.deliver(delivery, write_options, end_s)
 
@@ -162,7 +163,7 @@ class Transport:
 
     async def _connect(self) -> None:
         """Here, and not in a callback: who finds this task done finds the dispatcher, too."""
-        settings = self._settings
+        settings, self._loop = self._settings, asyncio.get_running_loop()
         try:
             self._dispatcher = await Dispatcher.connect(
                 settings.targets, settings.credentials, zone=settings.zone, direct=settings.direct

@@ -99,6 +99,9 @@ class Base:
             except errors.MailraftError as error:
                 raise of_call(error, first, begun=number > 0) from None
             unmet = unmet or reply.served.level_met == common_pb2.LEVEL_MET_NO
+            if whole is None and not reply.HasField("remaining"):  # one command, as nearly always
+                whole = reply
+                break
             if whole is None:
                 whole = type(reply)()
             whole.ClearField("remaining")

@@ -102,11 +102,18 @@ def level_of(request: Message) -> int:
     """What it waits for: of a read its Consistency, of a mutation -1 - its AckLevel, 0 if it has
     neither. Calls of one level may travel together; one that waits for replicas holds up others.
     """
-    read: common_pb2.ReadOptions | None = getattr(request, "read_options", None)
-    if read is not None:  # no request has both
-        return read.consistency
-    write: common_pb2.WriteOptions | None = getattr(request, "write_options", None)
-    return 0 if write is None else -1 - write.ack
+    typed: Any = request
+    options = _options_of(typed.__class__)
+    if options == "read_options":
+        return int(typed.read_options.consistency)
+    return -1 - typed.write_options.ack if options else 0
+
+
+@functools.cache  # to ask a request for a field that it lacks costs an exception
+def _options_of(kind: Any) -> str:
+    """No request has both."""
+    fields = kind.DESCRIPTOR.fields_by_name
+    return next((name for name in ("read_options", "write_options") if name in fields), "")
 
 
 def patience_of(goal: Goal, timeout_s: float) -> int | None:
