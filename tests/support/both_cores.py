@@ -8,6 +8,7 @@ import pytest
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.engine import keys
+from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.files.checksum import chain_digest
 from mailraft.node.interfaces import Rows
 from mailraft.node.mailstore.machine import MailStateMachine
@@ -74,6 +75,8 @@ def compared():
             try:
                 if made is not None and not core.why_not:
                     check(made, *arguments)
+            except EngineError:  # the test has closed or damaged the store
+                raise
             except Exception as error:
                 differences.append(error)
                 raise

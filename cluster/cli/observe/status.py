@@ -79,7 +79,7 @@ async def check_health(it: Session) -> None:
 
 
 def version(output: OutputOption = Output.TABLE) -> None:
-    """Show the version of this command, and whether nodes here would run the native core.
+    """Show the version of this command, and which core nodes here would run.
 
     Example: mailraft version
     """

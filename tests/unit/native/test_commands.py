@@ -246,3 +246,15 @@ def test_the_first_change_after_all_were_trimmed():
     mail.run(Deliver(b"mail", (To("ann"),)))
     mail.at(START_MS + 40 * DAY_MS)
     assert mail.work()
+
+
+def test_a_full_memory_of_requests():
+    """The last request that has room is done, and the next refused."""
+    mail = ApplyDriver()
+    mail.run(CreateAccount("ann"))
+    clock = record_pb2.ClockRecord.FromString(mail.view.get(keys.SHARD_CLOCK))
+    clock.request_count = rules.REQUESTS_PER_SHARD_MAX - 1
+    for view in mail.views:
+        view.apply([Put(keys.SHARD_CLOCK, clock.SerializeToString())])
+    mail.run(*(Deliver(b"mail", (To("ann"),), request_id=request_id(n)) for n in (901, 902)))
+    assert mail.account("ann").used_messages == 1
