@@ -256,5 +256,5 @@ def test_a_full_memory_of_requests():
     clock.request_count = rules.REQUESTS_PER_SHARD_MAX - 1
     for view in mail.views:
         view.apply([Put(keys.SHARD_CLOCK, clock.SerializeToString())])
-    mail.run(*(Deliver(b"mail", (To("ann"),), request_id=request_id(n)) for n in (901, 902)))
+    mail.run(*(Deliver(b"mail", (To("ann"),), request=request_id(n)) for n in (901, 902)))
     assert mail.account("ann").used_messages == 1
