@@ -90,7 +90,7 @@ class Outcome:
                 "read back identical",
                 f"{compared.identical:,} ({NODES} replicas of each)",
             ),
-            ("identical over IMAP", f"{self.over_imap.identical:,}"),
+            ("identical over IMAP", f"{self.over_imap.identical:,} (lines end with CRLF)"),
             ("lost", f"{len(compared.lost):,}"),
             ("duplicates", f"{len(compared.duplicates):,}"),
             ("different", f"{len(compared.different):,}"),

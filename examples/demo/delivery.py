@@ -8,7 +8,7 @@ import random
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.cluster.errors import CorpusError
@@ -91,6 +91,26 @@ class Ledger:
     last_index: Counter[int] = field(default_factory=Counter)
     began_s: float = 0.0
     ended_s: float = 0.0
+    _with_crlf: dict[Sent, Sent] = field(default_factory=dict)
+
+    def send(self, name: str, account: str, raw: bytes) -> Sent:
+        """Notes a delivery that begins."""
+        self.sent += 1
+        self.size_bytes += len(raw)
+        sent, with_crlf = (
+            Sent(name, account, len(each), hashlib.sha256(each).digest())
+            for each in (raw, raw.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n"))
+        )
+        self._with_crlf[sent] = with_crlf
+        return sent
+
+    def with_crlf(self) -> Ledger:
+        """What IMAP has to show: the same mail, each bare LF as CRLF."""
+        stored = self.stored.copy()
+        for account, by_id in self.stored.items():
+            stored[account] = {each: self._with_crlf[sent] for each, sent in by_id.items()}
+        unacknowledged = [(self._with_crlf[sent], why) for sent, why in self.unacknowledged]
+        return replace(self, stored=stored, unacknowledged=unacknowledged)
 
     @property
     def answered(self) -> int:
@@ -166,10 +186,7 @@ class Deliveries:
     async def _work(self, client: AsyncClient, messages: Iterator[CorpusMessage]) -> None:
         for message in messages:
             account = self.rng.choice(self.accounts)
-            digest = hashlib.sha256(message.raw).digest()
-            sent = Sent(message.name, account, len(message.raw), digest)
-            self.ledger.sent += 1
-            self.ledger.size_bytes += sent.size_bytes
+            sent = self.ledger.send(message.name, account, message.raw)
             try:
                 receipt = await client.deliver(
                     message.raw, to=[account], deadline_s=DELIVER_DEADLINE_S

@@ -33,8 +33,9 @@ async def read_over_imap(
     inboxes = await asyncio.gather(
         *(asyncio.to_thread(_inbox, cluster, each, password) for each in accounts)
     )
+    wanted = ledger.with_crlf()
     for account, found in zip(accounts, inboxes, strict=True):
-        compare("IMAP", account, [each for each, _ in found], dict(found), ledger, comparison)
+        compare("IMAP", account, [each for each, _ in found], dict(found), wanted, comparison)
     return comparison
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pty
+import re
 import shutil
 import ssl
 import subprocess
@@ -188,7 +189,8 @@ def test_imapclient(imap: IMAPClient) -> None:
     imap.multiappend("Entwürfe/alt", odd)
     imap.select_folder("Entwürfe/alt")
     found = imap.fetch(imap.sort("SUBJECT"), ["ENVELOPE", "BODYSTRUCTURE", "BODY[]"])
-    assert [found[uid][b"BODY[]"] for uid in sorted(found)] == odd
+    with_crlf = [re.sub(rb"\r?\n", b"\r\n", each) for each in odd]
+    assert [found[uid][b"BODY[]"] for uid in sorted(found)] == with_crlf
 
 
 def in_turns(both: tuple[int, int], name: str) -> int:

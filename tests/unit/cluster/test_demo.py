@@ -38,6 +38,14 @@ def _judged(bodies: dict[str, Body | str], listed: list[str] | None = None) -> C
 GOOD = {"M1": _body(b"one"), "M2": _body(b"two"), "M3": _body(b"one")}
 
 
+def test_imap_has_to_show_mail_with_crlf() -> None:
+    """And the replicas as it was sent."""
+    ledger = Ledger()
+    ledger.stored["alice"]["M1"] = ledger.send("1.eml", "alice", b"a\nb\r\n")
+    assert ledger.with_crlf().stored["alice"] == {"M1": _sent("1.eml", b"a\r\nb\r\n")}
+    assert ledger.stored["alice"] == {"M1": _sent("1.eml", b"a\nb\r\n")}
+
+
 def test_all_is_there() -> None:
     """Every delivery is identical, repeated messages too."""
     judged = _judged({**GOOD})
