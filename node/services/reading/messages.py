@@ -152,14 +152,14 @@ class Lists:
             bound += (request.filter.SerializeToString(deterministic=True).hex(),)
         cursor = _cursor(request, record, order, bound)
         count = validate.page_size(request.page_size)
-        if filtered:
-            with closing(SteadyView(at.replica.view)) as view:
+        with closing(SteadyView(at.replica.view)) as view:
+            if filtered:
                 work = _filtered(view, request, record, order, cursor, count, self._steps.over)
                 page = await self._steps.run(work, view, call)
-                fitting = self._fitting(page, convert.Messages(view, request.account_id, shown))
-        else:
-            page = queries.page(at.view, request.account_id, record, order, count, cursor)
-            fitting = self._fitting(page, convert.Messages(at.view, request.account_id, shown))
+            else:
+                page = queries.page(at.view, request.account_id, record, order, count, cursor)
+            show = convert.Messages(view, request.account_id, shown)
+            fitting = await self._fitting(page, show, view, call)
         response = pb.ListMessagesResponse(
             state=at.state,
             served=at.served,
@@ -177,9 +177,24 @@ class Lists:
             response.next_page_token = tokens.page_token(bound, position)
         return Ready((response.SerializeToString(), *fitting))
 
-    def _fitting(self, page: queries.MessagePage, show: convert.Messages) -> list[bytes]:
-        """Its first messages, serialized: as many as a reply takes."""
-        return self._summaries.of(page.stored, show, ReplyRoom().left_bytes)
+    async def _fitting(
+        self, page: queries.MessagePage, show: convert.Messages, view: SteadyView, call: Call
+    ) -> list[bytes]:
+        """Its first messages, serialized: as many as a reply takes. A long page gives way."""
+        fitting: list[bytes] = []
+        left_bytes = ReplyRoom().left_bytes
+        for start in range(0, len(page.stored), limits.PAGE_SIZE_DEFAULT):
+            if start:
+                view.pin()
+                await call.step.give_way()
+            records = page.stored[start : start + limits.PAGE_SIZE_DEFAULT]
+            shown = self._summaries.of(records, show, left_bytes)
+            left_bytes -= sum(map(len, shown))
+            if left_bytes >= 0 or not start:
+                fitting += shown
+            if left_bytes < 0 or len(shown) < len(records):
+                break
+        return fitting
 
     async def ListUids(self, request: pb.ListUidsRequest, call: Call) -> pb.ListUidsResponse:
         """A page walks at most queries.UIDS_MAX rows, so that no call holds up the others."""

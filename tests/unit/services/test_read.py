@@ -370,3 +370,18 @@ async def test_metadata_must_name_the_account() -> None:
         request_of_many = delivery_pb2.DeliverMessagesRequest(deliveries=[delivery(MAIL, name)])
         many = calls.messages.DeliverMessages(request_of_many, metadata=right)
         assert isinstance(await refusal(many), errors.BadFieldError)
+
+
+async def test_a_long_page_ends_where_its_reply_is_full(monkeypatch):
+    """Within one of its steps, and between two."""
+    async with running() as (_, calls):
+        await filled(calls, 250)
+        request = List(account_id=ALICE, mailbox_role=INBOX, page_size=1_000)
+        whole = await calls.messages.ListMessages(request)
+        assert len(whole.messages) == 250
+        for count in (99, 100, 101, 200):
+            size_bytes = type(whole)(messages=whole.messages[:count]).ByteSize()
+            monkeypatch.setattr(base, "REPLY_MAX_BYTES", size_bytes + 1)
+            page = await calls.messages.ListMessages(request)
+            assert page.messages[:] == whole.messages[:count]
+            assert page.next_page_token
