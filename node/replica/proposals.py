@@ -33,7 +33,7 @@ OPEN_MESSAGES_MAX = 512
 # too, a pause follows it, so that most of their commands find no bulk entry ahead of them.
 BULK_MESSAGES_MIN = 100
 SHARED_S = 1.0  # others write, if one of them did so lately
-PAUSE_RATIO = 1.5  # to the time from its proposal until it was applied
+PAUSE_RATIO = 3.0  # to the time from its proposal until it was applied
 PAUSE_MAX_S = 0.25
 
 
