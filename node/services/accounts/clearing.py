@@ -83,12 +83,6 @@ async def removed(
     return again
 
 
-def may_help(replica: Replica, command: command_pb2.Command, reply: command_pb2.Reply) -> bool:
-    """Whether it was refused for an account in which something is left to clear."""
-    names = refusals(command, reply)
-    return any(chores.clearing(replica.view, prefix_of(name)) is not None for name in names)
-
-
 def refusals(command: command_pb2.Command, reply: object) -> Mapping[str, command_pb2.Refusal]:
     """By account, refusals that clearing may remove."""
     assert isinstance(reply, command_pb2.Reply)

@@ -13,15 +13,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.interfaces import Proposal
-from mailraft.node.replica.proposals import Committed
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
-from mailraft.node.services.accounts import clearing
 from mailraft.node.services.base import Accepted, Call, to_error
 from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import mutations
@@ -64,7 +62,8 @@ async def DeliverMessages(
             parts += await _prepared(delivery, zip(recipients, results, strict=True), budget, call)
         except Exception as error:  # noqa: BLE001 - to_error logs what is a bug
             refuse(results, to_error(error, _WHAT))
-    commits = _commits(parts, request.write_options, budget, call)
+    options = request.write_options
+    commits = [_commit(each, options, budget, call) for each in _grouped(parts, options, call)]
     if len(commits) == 1:  # a task of its own would only cost
         await commits[0]
     else:
@@ -150,97 +149,63 @@ async def _name_blob(part: _Part, blob: tuple[int, int], budget: Budget, call: C
     part.command.fingerprint = mutations.fingerprint("deliver", found.sha256, place)
 
 
-def _commits(
-    parts: list[_Part], options: common_pb2.WriteOptions, budget: Budget, call: Call
-) -> list[Coroutine[None, None, None]]:
-    """One for all commands of a shard, unless some need steps or spans of their own."""
+def _grouped(
+    parts: list[_Part], options: common_pb2.WriteOptions, call: Call
+) -> Iterable[list[_Part]]:
+    """All commands of a shard together, unless some need steps or spans of their own."""
     ack = options.ack or write_levels.default(call.node.policy())
     if (
         ack == common_pb2.ACK_LEVEL_ACCEPTED
         or tracing.recorded()
         or any([part.blob or part.delivery.traceparent for part in parts])  # noqa: C419 - faster
     ):
-        return [_commit(part, options, budget, call) for part in parts]
+        return [[part] for part in parts]
     by_shard: defaultdict[Replica, list[_Part]] = defaultdict(list)
     for part in parts:
         by_shard[part.replica].append(part)
-    return [_commit_all(each, options, budget, call) for each in by_shard.values()]
-
-
-async def _commit_all(
-    parts: list[_Part], options: common_pb2.WriteOptions, budget: Budget, call: Call
-) -> None:
-    """As _commit for each, of one shard, without a task and a timer for each."""
-    replica = parts[0].replica
-    try:
-        level = write_levels.level_of(options, call)
-        level.check(replica)
-        mutations.admit(replica, [part.command for part in parts], call)
-    except errors.MailraftError as error:
-        refuse([result for part in parts for result in part.results], error)
-        return
-    proposals = [Proposal(part.command, part.packed) for part in parts]
-    outcomes = await replica.propose_all(proposals, deadline_s=call.deadline_s)
-    done: list[tuple[_Part, command_pb2.Reply, common_pb2.Served]] = []
-    served: dict[int, common_pb2.Served] = {}  # by log entry
-    for part, outcome in zip(parts, outcomes, strict=True):
-        try:
-            if not isinstance(outcome, Committed):
-                raise outcome
-            reply = mutations.reply_of(outcome)
-            if outcome.index not in served:
-                served[outcome.index] = await level.reached(replica, outcome, call)
-            done.append((part, reply, served[outcome.index]))
-        except errors.MailraftError as error:
-            refuse(part.results, error)
-    made = iter(serialized([reply.deliver for _, reply, _ in done]))
-    again = [
-        _commit(part, options, budget, call)
-        for part, reply, how in done
-        if not _answer(part, reply, made, how) and clearing.may_help(replica, part.command, reply)
-    ]
-    await asyncio.gather(*again)
-
-
-def _answer(
-    part: _Part, reply: command_pb2.Reply, made: Iterator[bytes], served: common_pb2.Served
-) -> bool:
-    """Fills its results with the next that were made. Whether nobody was refused."""
-    all_have_it = True
-    for place, result in enumerate(part.results):
-        if result.ParseFromString(next(made)):
-            result.served.CopyFrom(served)
-        else:
-            refuse([result], convert.refusal(reply.deliver.recipients[place].refusal))
-            all_have_it = False
-    return all_have_it
+    return by_shard.values()
 
 
 async def _commit(
-    part: _Part, options: common_pb2.WriteOptions, budget: Budget, call: Call
+    parts: list[_Part], options: common_pb2.WriteOptions, budget: Budget, call: Call
 ) -> None:
-    """Commits the command, and says in the results what became of it."""
-    replica, results = part.replica, part.results
+    """Commits one group of commands, and says in the results what became of them."""
+    first = parts[0]
     try:
-        if part.blob is not None:
-            await _name_blob(part, part.blob, budget, call)
+        if first.blob is not None:
+            await _name_blob(first, first.blob, budget, call)
         with tracing.span(
             "commit",
-            {"shard": replica.group, "node": call.node.node_name},
-            parent=part.delivery.traceparent,
+            {"shard": first.replica.group, "node": call.node.node_name},
+            parent=first.delivery.traceparent,
         ):
-            done = await mutations.write(replica, part.command, options, call, part.packed)
-        reply = done.reply
-        if part.blob is None:
-            _answer(part, reply, iter(serialized([reply.deliver])), done.served)
-        else:
-            results[0].CopyFrom(accepted(reply.append.messages[0], reply.state))
-            results[0].served.CopyFrom(done.served)
+            proposals = [Proposal(part.command, part.packed) for part in parts]
+            outcomes = await mutations.write_all(first.replica, proposals, options, call)
+            if len(parts) == 1 and isinstance(outcomes[0], errors.MailraftError):
+                raise outcomes[0]  # marks the span
+        _answer(parts, outcomes)
     except Accepted as early:
-        for result in results:
+        for result in first.results:
             result.served.CopyFrom(early.served)
     except Exception as error:  # noqa: BLE001 - to_error logs what is a bug
-        refuse(results, to_error(error, _WHAT))
+        refuse([result for part in parts for result in part.results], to_error(error, _WHAT))
+
+
+def _answer(parts: list[_Part], outcomes: list[mutations.Done | errors.MailraftError]) -> None:
+    replies = [done.reply.deliver for done in outcomes if isinstance(done, mutations.Done)]
+    made = iter(serialized(replies))
+    for part, done in zip(parts, outcomes, strict=True):
+        if isinstance(done, errors.MailraftError):
+            refuse(part.results, done)
+        elif part.blob is not None:
+            part.results[0].CopyFrom(accepted(done.reply.append.messages[0], done.reply.state))
+            part.results[0].served.CopyFrom(done.served)
+        else:
+            for place, result in enumerate(part.results):
+                if result.ParseFromString(next(made)):
+                    result.served.CopyFrom(done.served)
+                else:
+                    refuse([result], convert.refusal(done.reply.deliver.recipients[place].refusal))
 
 
 # ---- what is asked -------------------------------------------------------------------------------

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import hashlib
+import itertools
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.interfaces import Proposal
 from mailraft.node.replica.proposals import Committed
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
@@ -101,41 +104,102 @@ async def write(
     """Commits the command and waits for its level. Raises what the shard refuses it with, and
     Accepted.
     """
+    [done] = await write_all(replica, [Proposal(command, tuple(packed))], options, call)
+    if isinstance(done, Done):
+        return done
+    raise done
+
+
+async def write_all(
+    replica: Replica, proposals: Sequence[Proposal], options: common_pb2.WriteOptions, call: Call
+) -> list[Done | errors.MailraftError]:
+    """As write(), for commands of one kind at once; at the level ACCEPTED for one only.
+
+    Raises what holds for all of them, and returns what each was refused with.
+    """
     level = write_levels.level_of(options, call)
     level.check(replica)
-    accepted = level.accepted and not _tells_what_remains(command)
-    committed = await propose(replica, command, call, packed, accepted=accepted)
-    return Done(reply_of(committed), await level.reached(replica, committed, call))
+    if level.accepted and not _tells_what_remains(_command(proposals[0])):
+        [only] = proposals
+        await _accept(replica, only, call)
+        raise Accepted(write_levels.served_accepted(replica, call))
+    done: list[Done | errors.MailraftError] = []
+    served: dict[int, common_pb2.Served] = {}  # by log entry
+    for outcome in await _propose_all(replica, proposals, call):
+        try:
+            if not isinstance(outcome, Committed):
+                raise outcome
+            reply = reply_of(outcome)
+            if outcome.index not in served:
+                served[outcome.index] = await level.reached(replica, outcome, call)
+            done.append(Done(reply, served[outcome.index]))
+        except errors.MailraftError as error:
+            done.append(error)
+    return done
 
 
 async def propose(
-    replica: Replica,
-    command: command_pb2.Command,
-    call: Call,
-    packed: Sequence[bytes] = (),
-    *,
-    accepted: bool = False,
+    replica: Replica, command: command_pb2.Command, call: Call, packed: Sequence[bytes] = ()
 ) -> Committed:
-    """Commits the command, or raises Accepted once it is in this replica's log. What it was refused
-    for may be on its way to be cleared: then that is done first.
+    """Commits a command that has no level of its own."""
+    [outcome] = await _propose_all(replica, [Proposal(command, tuple(packed))], call)
+    if isinstance(outcome, Committed):
+        return outcome
+    raise outcome
+
+
+async def _propose_all(
+    replica: Replica, proposals: Sequence[Proposal], call: Call
+) -> list[Committed | errors.MailraftError]:
+    """What a command was refused for may be on its way to be cleared: then that is done, and the
+    command is proposed again.
     """
-    admit(replica, [command], call)
+    commands = [*map(_command, proposals)]
+    _admit(replica, commands, call)
+    outcomes = await replica.propose_all(proposals, deadline_s=call.deadline_s)
+    refused = {
+        place: found
+        for place, outcome in enumerate(outcomes)
+        if isinstance(outcome, Committed)
+        and (found := clearing.refusals(commands[place], outcome.reply))
+    }
+    if refused:
+        # At once: the second of an account would find nothing left to clear, and stay refused.
+        cleared = await asyncio.gather(
+            *(clearing.removed(replica, each, call) for each in refused.values())
+        )
+        places = [*itertools.compress(refused, cleared)]
+        again = [proposals[place] for place in places]
+        later = await replica.propose_all(again, deadline_s=call.deadline_s)
+        for place, outcome in zip(places, later, strict=True):
+            outcomes[place] = outcome
+    for command, outcome in zip(commands, outcomes, strict=True):
+        if isinstance(outcome, errors.CommitUnknownError):
+            outcome.detail = _unknown(replica, command)
+    return outcomes
+
+
+async def _accept(replica: Replica, proposal: Proposal, call: Call) -> None:
+    command = _command(proposal)
+    _admit(replica, [command], call)
     try:
-        if accepted:
-            await clearing.before(replica, command, call)
-            await replica.accept(command, packed, deadline_s=call.deadline_s)
-            raise Accepted(write_levels.served_accepted(replica, call))
-        committed = await replica.propose(command, packed, deadline_s=call.deadline_s)
-        refused = clearing.refusals(command, committed.reply)
-        if refused and await clearing.removed(replica, refused, call):
-            committed = await replica.propose(command, packed, deadline_s=call.deadline_s)
-        return committed
+        await clearing.before(replica, command, call)
+        await replica.accept(command, proposal.bodies, deadline_s=call.deadline_s)
     except errors.CommitUnknownError as error:
-        error.detail = error_pb2.CommitUnknown(shard=replica.group, request_id=command.request_id)
+        error.detail = _unknown(replica, command)
         raise
 
 
-def admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Call) -> None:
+def _command(proposal: Proposal) -> command_pb2.Command:
+    assert isinstance(proposal.command, command_pb2.Command)
+    return proposal.command
+
+
+def _unknown(replica: Replica, command: command_pb2.Command) -> error_pb2.CommitUnknown:
+    return error_pb2.CommitUnknown(shard=replica.group, request_id=command.request_id)
+
+
+def _admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Call) -> None:
     """Gives commands of one kind the time and the cluster's settings. Raises DiskFullError."""
     time_ms = call.node.stamp_ms()
     for command in commands:

@@ -222,6 +222,19 @@ def test_new_mail_is_not_refused_for_mail_that_is_gone(
     node.audit()
 
 
+def test_all_deliveries_of_one_call_find_the_room(node: OneNode) -> None:
+    """Not only the first, which has it cleared."""
+
+    async def run() -> None:
+        mail = node.client
+        await mail.create_account("together", max_messages=12)
+        await large_and_deleted(mail, "together")
+        await asyncio.gather(*(mail.deliver(b"x", ["together"]) for _ in range(12)))
+        assert await used(mail, "together") == (12, 12)
+
+    node.wait(run())
+
+
 def test_an_account_whose_mail_is_gone_is_empty(node: OneNode) -> None:
     """It can be deleted without force, and one of its name be created, right away."""
 

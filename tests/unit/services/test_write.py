@@ -455,6 +455,17 @@ async def test_a_commit_that_is_not_seen_in_time_is_unknown(
         assert result.retry_after_ms
 
 
+async def test_a_bug_in_one_shard_fails_its_recipients_alone(monkeypatch) -> None:
+    """The others have their mail, and must be told so."""
+    async with running() as (node, calls):
+        await calls.create(ALICE)
+        await calls.create(BOB)
+        monkeypatch.setattr(node.replica_for_account(BOB), "propose_all", None)
+        [[delivered, failed]] = await calls.deliver(delivery(MAIL, ALICE, BOB))
+        assert delivered.code == 0
+        assert "incident" in failed.message
+
+
 async def test_a_bug_is_answered_with_an_incident(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
