@@ -504,9 +504,10 @@ class Replica:
         for stale in [each for each in self._placed.values() if each.term < entry.term]:
             self.discarded(stale.token)
         self._tell_applied()
-        effects = done.effects
-        for listener in tuple(self._listeners):
-            listener(effects.of_accounts() if isinstance(effects, Rows) else effects)
+        if self._listeners:
+            effects = done.effects.of_accounts() if isinstance(done.effects, Rows) else done.effects
+            for listener in tuple(self._listeners):
+                listener(effects)
 
     def restored(self, view: LiveView, index: int) -> None:
         """A snapshot took the place of state and log: what became of open proposals up to it is not

@@ -28,14 +28,15 @@ from mailraft.node.interfaces import (
     View,
 )
 from mailraft.node.replica.commands import messages_in
+from mailraft.node.replica.proposals import ENTRY_MESSAGES_MAX
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime import failpoints
 from mailraft.node.runtime.entry_traces import EntryTraces
 
 log = logging.getLogger(__name__)
 
-# An entry that touches more messages is computed on a thread: it takes 20 to 200 ms.
-INLINE_MESSAGES_MAX = 256
+# An entry that touches more messages is one large command, and is computed on a thread.
+INLINE_MESSAGES_MAX = ENTRY_MESSAGES_MAX
 # How soon that thread lets the loop go on, which has many short things to do; and else.
 SWITCH_S, USUAL_SWITCH_S = 0.0005, sys.getswitchinterval()
 

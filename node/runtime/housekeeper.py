@@ -21,7 +21,7 @@ from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
-STEP_MESSAGES = 100  # about 15 ms on each replica, for which other writes of the shard wait
+STEP_MESSAGES = 100  # few, since other writes of the shard wait for each step
 STEPS_PER_TURN_MAX = 4  # of one shard
 PAUSE_S = 1.0  # between two looks at what is due
 BUSY_PAUSE_S = 0.05  # while there is more

@@ -19,8 +19,9 @@ from mailraft.node.mailstore.upkeep import derivation
 from mailraft.node.operating.throttle import Throttle
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import Call, Node
-from mailraft.node.services.mime.derive import PARSER_LEVEL, PARSER_VERSION, derive
+from mailraft.node.services.mime.derive import PARSER_LEVEL, PARSER_VERSION
 from mailraft.node.services.reading import blob_source
+from mailraft.node.services.writing.content import derived_of
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
@@ -95,10 +96,10 @@ class DeriveAgain:
         try:
             row = queries.body(replica.view, account_id, message.body.index, message.body.ordinal)
             raw = await blob_source.opened(replica, blob_source.bodies_of(row)[0], call)
-            derived = await asyncio.to_thread(derive, raw)
+            derived, _ = await asyncio.to_thread(derived_of, None, raw)
         except Exception as error:  # noqa: BLE001 - no mail may stop the node, whatever is in it
             log.warning(
                 "shard %d: a message keeps what was derived before: %s", replica.group, error
             )
             return b""
-        return derived.SerializeToString(deterministic=True)
+        return derived
