@@ -1,0 +1,78 @@
+"""Lists what programs outside may use. A release keeps its list in tests/data/offered:
+
+python tests/support/offered.py > tests/data/offered/VERSION.txt
+"""
+
+import enum
+import inspect
+import re
+import typing
+from pathlib import Path
+
+import typer
+
+from mailraft import client
+from mailraft.cluster.cli import app
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+
+def offered():
+    """By name, the flags, arguments, labels or members of each thing."""
+    return dict([*_commands("mailraft", typer.main.get_command(app)), *_client(), *_tables()])
+
+
+def _commands(name, command):
+    flags = [flag for each in command.params for flag in (*each.opts, *each.secondary_opts)]
+    yield name, [flag for flag in flags if flag.startswith("-")]
+    if hasattr(command, "list_commands"):
+        context = typer.Context(command)
+        for below in command.list_commands(context):
+            yield from _commands(f"{name} {below}", command.get_command(context, below))
+
+
+def _client():
+    for name in client.__all__:
+        thing = getattr(client, name)
+        if inspect.ismodule(thing):
+            yield from ((f"{name}.{each}", []) for each in dir(thing) if each.endswith("Error"))
+        elif isinstance(thing, enum.EnumType):
+            yield name, list(thing.__members__)
+        elif inspect.isclass(thing):
+            yield name, _arguments(thing.__init__)
+            for member, value in inspect.getmembers(thing):
+                if not member.startswith("_"):
+                    yield f"{name}.{member}", _arguments(value)
+        else:
+            yield name, _arguments(thing)
+
+
+def _arguments(function):
+    """With their places, where a caller may leave their names out."""
+    if not inspect.isfunction(function):
+        return []
+    found = []
+    for place, each in enumerate(inspect.signature(function).parameters.values()):
+        if each.kind is each.VAR_KEYWORD:  # Unpack[a TypedDict]
+            for options in typing.get_args(typing.get_type_hints(function).get(each.name)):
+                found += options.__annotations__
+        elif each.kind is each.KEYWORD_ONLY:
+            found.append(each.name)
+        elif each.name != "self":
+            found.append(f"{place}={each.name}")
+    return found
+
+
+def _tables():
+    """`make lint` holds these pages to the code."""
+    settings = (DOCS / "configuration.md").read_text("utf-8")
+    for name in re.findall(r"^\| `(\w+)`", settings, re.MULTILINE):
+        yield f"setting {name}", []
+    metrics = (DOCS / "metrics.md").read_text("utf-8")
+    for name, labels, kind in re.findall(r"^\| `(\w+)(.*?)` \| (\w+)", metrics, re.MULTILINE):
+        yield f"{kind} {name}", re.findall(r"\w+", labels)
+
+
+if __name__ == "__main__":
+    for thing, parts in sorted(offered().items()):
+        print(f"{thing}:", *parts)
