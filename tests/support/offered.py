@@ -1,6 +1,6 @@
-"""Lists what programs outside may use. A release keeps its list in tests/data/offered:
+"""Lists what programs outside may use.
 
-python tests/support/offered.py > tests/data/offered/VERSION.txt
+At a release: python tests/support/offered.py > tests/data/offered/VERSION.txt
 """
 
 import enum
