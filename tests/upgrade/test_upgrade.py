@@ -33,7 +33,8 @@ from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.credentials import open_channel
 
-pytestmark = [pytest.mark.timeout(420), pytest.mark.slow]
+# Without the fixtures: installing the last release has a deadline of its own.
+pytestmark = [pytest.mark.timeout(420, func_only=True), pytest.mark.slow]
 
 OPTIONS = LocalOptions(shards=4)
 OPERATIONS = 150  # acknowledged in each state of the cluster
