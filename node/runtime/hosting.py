@@ -55,14 +55,19 @@ class Hosting:
         self._view, self._runtime, self._meta, self._rebuilds = view, runtime, meta, rebuilds
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self.staying: frozenset[GroupId] = frozenset()
+        # New at the start, and not created yet: an earlier replica of the group was still here.
+        self._unborn: set[tuple[GroupId, ReplicaId]] = set()
 
     def start(self) -> None:
         """Open what is on disk here, and create what the map places here. Removes nothing: the map
         that a node starts with may be old.
         """
         for group, (replica, configuration) in self._placed().items():
-            if group not in self._stored():
+            held = self._stored().get(group)
+            if held is None:
                 self._create(group, replica, configuration)
+            elif held != replica and self._view.is_new(replica):
+                self._unborn.add((group, replica))
         for group, replica in self._stored().items():
             if group != META_GROUP or self._meta is not None:
                 self._open(group, replica)
@@ -215,7 +220,8 @@ class Hosting:
     def _create(self, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:
         # What may have lived here before looks the same as what is new, but to who saw the map
         # before: consensus finds out what it may have promised.
-        amnesic = not self._view.is_new(replica)
+        amnesic = not self._view.is_new(replica) and (group, replica) not in self._unborn
+        self._unborn.discard((group, replica))
         lost = amnesic and self._rebuilds
         self._store.create_group(group, replica, configuration, amnesic=amnesic, lost=lost)
         log.info("shard %d has a new replica, %#x", group, replica)
