@@ -1,10 +1,11 @@
-"""What a node that was damaged takes its replicas for."""
+"""What a node that was damaged or away takes its replicas for."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
 from tests.sim.disk import SimDisk
 
 from mailraft.cluster.topology import mapfile
@@ -14,16 +15,17 @@ from mailraft.node.interfaces import replica_id
 from mailraft.node.runtime.hosting import Hosting
 from mailraft.v1 import cluster_pb2
 
+NODES = [
+    cluster_pb2.Node(id=number, name=f"n{number}", address=f"n{number}:1", weight_milli=1000)
+    for number in range(1, 5)
+]
+
 
 def test_only_what_was_here_before_has_lost_what_it_had() -> None:
     """A replica that was placed here while its damaged node was down is new: it has promised
     nothing, and may be promoted.
     """
-    nodes = [
-        cluster_pb2.Node(id=number, name=f"n{number}", address=f"n{number}:1", weight_milli=1000)
-        for number in range(1, 5)
-    ]
-    before = mapfile.make(nodes, 8)
+    before = mapfile.make(NODES, 8)
     held = {each.id for each in before.shards if any(r.node_id == 4 for r in each.replicas)}
     placed = next(each.id for each in before.shards if each.id not in held)
     now = cluster_pb2.ClusterMap()
@@ -44,3 +46,30 @@ def test_only_what_was_here_before_has_lost_what_it_had() -> None:
         assert store.load(group).amnesic
     assert not store.load(placed).amnesic
     assert not store.load(placed).lost
+
+
+@pytest.mark.parametrize("seen", [False, True])
+def test_a_shard_that_moved_away_and_back_while_the_node_was_down(seen) -> None:
+    """Its replica is new, though it is created only once the old one is gone. Not where the folder
+    has seen it before, and not a second time.
+    """
+    before = mapfile.make(NODES, 1)
+    now = cluster_pb2.ClusterMap()
+    now.CopyFrom(before)
+    [shard] = now.shards
+    shard.configuration_version += 4
+    moved = shard.replicas[0]
+    node = moved.node_id
+    moved.replica_id, moved.role = replica_id(node, 2), cluster_pb2.REPLICA_ROLE_LEARNER
+    store = SimDisk(node=node)
+    for maps in ClusterMaps(before, node), ClusterMaps(now, node, known=now if seen else before):
+        hosting = Hosting(maps, SimpleNamespace(store=store, host=Host(node, seed=1), replicas={}))
+        hosting.start()
+    hosting.adopt(lambda _: False)
+    assert store.load(shard.id).replica == replica_id(node, 1)
+    hosting.adopt(lambda _: True)
+    assert store.load(shard.id).replica == moved.replica_id
+    assert store.load(shard.id).amnesic == seen
+    hosting.remove(shard.id)
+    hosting.adopt(lambda _: True)
+    assert store.load(shard.id).amnesic
