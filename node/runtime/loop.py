@@ -15,7 +15,6 @@ import statistics
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 
@@ -47,6 +46,7 @@ from mailraft.node.operating.metrics import NodeMetrics
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime import failpoints
 from mailraft.node.runtime.applier import Applier
+from mailraft.node.runtime.disk_thread import DiskThread
 from mailraft.node.runtime.entry_traces import EntryTraces
 from mailraft.node.runtime.timing import Flushes
 from mailraft.wire import errors
@@ -100,7 +100,7 @@ class Runtime:
         self._room.set()
         self._due = asyncio.Event()
         self._turned = asyncio.Event()
-        self._disk = ThreadPoolExecutor(max_workers=1, thread_name_prefix="disk")
+        self._disk = DiskThread(self._sync)
         self._flush: asyncio.Future[int] | None = None
         self._flush_covers, self._flush_began_s = 0, 0.0
         self._flushed_s = self._stepped_s = now_s()
@@ -223,7 +223,7 @@ class Runtime:
 
     async def flushed(self) -> None:
         """Wait until everything that is written by now is on disk. Raises DiskError."""
-        await asyncio.get_running_loop().run_in_executor(self._disk, self._sync)
+        await self._disk.flush()
 
     @property
     def flush_waits_s(self) -> float:
@@ -271,6 +271,8 @@ class Runtime:
             for committed in ready.committed:
                 self._applier.add(self.replicas[committed.group], committed.entries)
             self._wake_at(ready.soon_s)
+            if ready.messages and ready.committed:
+                await asyncio.sleep(0)  # they leave now, so peers work while this node applies
             await self._applier.run(now_s() + APPLY_SLICE_S)
             self._turned.set()
 
@@ -296,7 +298,7 @@ class Runtime:
 
     def close(self) -> None:
         self._applier.close()
-        self._disk.shutdown(wait=True)
+        self._disk.close()
 
     def _step(self) -> Ready:
         """Have consensus take in what has come, write what it wants written."""
@@ -441,9 +443,8 @@ class Runtime:
         if self._written == self._durable and not overdue:
             return
         self._flush_covers, self._flush_began_s = self._written, now_s()
-        loop = asyncio.get_running_loop()
-        self._flush = loop.run_in_executor(self._disk, self._sync)
-        patience = loop.call_later(FLUSH_PATIENCE_S, self._lose_patience)
+        self._flush = self._disk.flush()
+        patience = self._flush.get_loop().call_later(FLUSH_PATIENCE_S, self._lose_patience)
         self._flush.add_done_callback(partial(self._end_flush, send, patience))
 
     def _end_flush(
