@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from mailraft.internal.v1.native_pb2 import NativeApplied, NativeRows
+from mailraft.node.engine import keys
 from mailraft.node.interfaces import Entry, Rows, View
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.native.library import core
 
-# Deliveries take three calls: for accounts, for rows, for the result. A change by UID takes six,
-# since each row names the next.
+# Deliveries take two calls: for rows, and for the result. A change by UID takes five, since each
+# row names the next.
 CALLS_MAX = 12
+_SLOT_BYTES = keys.U16.size
+_NO_SLOT = bytes(_SLOT_BYTES)
 
 
 def run(view: View, entry: Entry, first: int = 0) -> NativeApplied | None:
@@ -30,7 +33,10 @@ def run(view: View, entry: Entry, first: int = 0) -> NativeApplied | None:
             return done
         if names:
             rows.account_ids.extend(names)
-            rows.prefixes.extend([_prefix_of(name) for name in names])
+            prefixes = [_prefix_of(name) for name in names]
+            rows.prefixes.extend(prefixes)
+            slots = {_NO_SLOT + each[_SLOT_BYTES:]: each[:_SLOT_BYTES] for each in prefixes}
+            hot, others = _in_slots(hot, slots), _in_slots(others, slots)
         values = (*map(view.get, hot), *(view.get_many(others) if others else ()))
         rows.keys.extend(hot + others)
         rows.values.extend([value or b"" for value in values])
@@ -40,6 +46,16 @@ def run(view: View, entry: Entry, first: int = 0) -> NativeApplied | None:
 def rows_of(done: NativeApplied) -> Rows:
     put = dict(zip(done.keys[:], done.values[:], strict=True))
     return Rows(put, done.deleted_keys[:], done.account_keys[:], done.digest_input)
+
+
+def _in_slots(wanted: list[bytes], slots: dict[bytes, bytes]) -> list[bytes]:
+    """The keys as they are stored. slots: by the prefix that the core assumed."""
+    return [
+        slot + key[_SLOT_BYTES:]
+        if (slot := slots.get(key[: keys.ACCOUNT_HEADER_BYTES + key[_SLOT_BYTES]]))
+        else key
+        for key in wanted
+    ]
 
 
 def _prefix_of(account_id: bytes) -> bytes:

@@ -11,12 +11,28 @@ import logging
 import sysconfig
 from pathlib import Path
 
-from mailraft.internal.v1.native_pb2 import NativeApplied, NativeDerived, NativeResults, NativeRows
+from mailraft.internal.v1.native_pb2 import (
+    NativeApplied,
+    NativeChecked,
+    NativeCommands,
+    NativeDerived,
+    NativeOpened,
+    NativeResults,
+    NativeRows,
+)
 
 log = logging.getLogger(__name__)
 
 PATH = Path(__file__).with_name("core") / f"libcore{sysconfig.get_config_var('EXT_SUFFIX')}"
 _DONE, _UNUSUAL = 0, 1
+_BYTES = ctypes.c_char_p, ctypes.c_size_t
+_ARGUMENTS = {
+    "apply": _BYTES * 2,
+    "check": (*_BYTES, ctypes.c_size_t),
+    "commands": _BYTES * 2,
+    "derive": _BYTES,
+    "results": _BYTES,
+}
 
 
 class _Output(ctypes.Structure):
@@ -44,10 +60,12 @@ class Core:
         except OSError as error:
             self.why_not = f"it cannot be loaded: {error}"
             return
-        for name, inputs in (("apply", 2), ("derive", 1), ("results", 1)):
-            function = getattr(self._library, f"mailraft_{name}")
-            function.argtypes = (ctypes.c_char_p, ctypes.c_size_t) * inputs
-            function.restype = _Output
+        for name, arguments in _ARGUMENTS.items():
+            function = getattr(self._library, f"mailraft_{name}", None)
+            if function is None:
+                self.why_not = "it was built from an older version: install mailraft again"
+                return
+            function.argtypes, function.restype = arguments, _Output
         self._free = ctypes.PyDLL(str(path)).mailraft_free  # too short to give up the GIL for
         self._free.argtypes, self._free.restype = (ctypes.c_void_p,), None
         self.why_not = ""
@@ -64,6 +82,19 @@ class Core:
         given = rows.SerializeToString()
         made = self._take(self._library.mailraft_apply(payload, len(payload), given, len(given)))
         return None if made is None else NativeApplied.FromString(made)
+
+    def check(self, request: bytes, first: int) -> NativeChecked | None:
+        """The run of usual deliveries that begins at `first` in a DeliverMessagesRequest."""
+        if self.why_not:
+            return None
+        made = self._take(self._library.mailraft_check(request, len(request), first))
+        return None if made is None else NativeChecked.FromString(made)
+
+    def commands(self, request: bytes, opened: NativeOpened) -> NativeCommands | None:
+        """Of a run that check() has answered."""
+        run = opened.SerializeToString()
+        made = self._take(self._library.mailraft_commands(request, len(request), run, len(run)))
+        return None if made is None else NativeCommands.FromString(made)
 
     def derive(self, raw: bytes) -> NativeDerived | None:
         if self.why_not:

@@ -31,6 +31,8 @@ def messages_of(command: object) -> int:
     selected = getattr(getattr(command, action), "messages", None)
     if not isinstance(selected, command_pb2.Selection):
         return 1
+    if not selected.HasField("uids"):
+        return min(len(selected.messages), MESSAGES_PER_COMMAND_MAX)
     ranges = selected.uids.ranges
     in_ranges = sum(ranges[1::2]) - sum(ranges[::2]) + len(ranges) // 2
     return min(len(selected.messages) + in_ranges, MESSAGES_PER_COMMAND_MAX)
@@ -38,7 +40,7 @@ def messages_of(command: object) -> int:
 
 def messages_in(payload: bytes) -> int:
     """As messages_of, of all commands of an entry."""
-    return sum(map(messages_of, command_pb2.CommandBatch.FromString(payload).commands))
+    return sum(map(messages_of, command_pb2.CommandBatch.FromString(payload).commands[:]))
 
 
 def accounts_of(command: object) -> Set[str]:

@@ -18,6 +18,7 @@ from mailraft.v1 import cluster_pb2, common_pb2
 from mailraft.wire import errors
 
 DEFAULT = common_pb2.ACK_LEVEL_QUORUM
+_NAMES = {level: name for name, level in common_pb2.AckLevel.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +70,10 @@ def default(policy: cluster_pb2.LevelPolicy) -> common_pb2.AckLevel.ValueType:
 
 def check(options: common_pb2.WriteOptions) -> None:
     """Raises BAD_FIELD for an unknown level, and for `replicas` without REPLICAS."""
-    if options.ack not in common_pb2.AckLevel.values():
+    if options.ack not in _NAMES:
         raise validate.bad("write_options.ack", f"{options.ack} is no level")
-    name = common_pb2.AckLevel.Name(options.ack)
     if (options.ack == common_pb2.ACK_LEVEL_REPLICAS) != bool(options.replicas):
-        what = "how many" if not options.replicas else f"must be 0 with {name}"
+        what = "how many" if not options.replicas else f"must be 0 with {_NAMES[options.ack]}"
         raise validate.bad("write_options.replicas", what)
 
 

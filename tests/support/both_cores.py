@@ -3,6 +3,7 @@
 import os
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,7 +17,7 @@ from mailraft.node.mailstore.messages import threads
 from mailraft.node.native import library
 from mailraft.node.native.library import core
 from mailraft.node.services.mime import derive
-from mailraft.node.services.writing import results
+from mailraft.node.services.writing import content, native_parts, parts, results
 
 if "MAILRAFT_TEST_CORE" in os.environ:  # one with sanitizers: make fuzz-native
     core.load(Path(os.environ["MAILRAFT_TEST_CORE"]))
@@ -25,7 +26,7 @@ if "MAILRAFT_TEST_CORE" in os.environ:  # one with sanitizers: make fuzz-native
 needs_core = pytest.mark.skipif(bool(core.why_not), reason=f"no native core: {core.why_not}")
 NATIVE_ACTIONS = {"deliver", "append", "modify_keywords", "move_messages"}
 
-_apply = MailStateMachine.apply
+_apply, _run = MailStateMachine.apply, native_parts.run
 
 
 def assert_same(native, python):
@@ -64,6 +65,36 @@ def _check_results(made, _core, reply):
         assert result == (b"" if answer.HasField("refusal") else right)
 
 
+async def _go_on():
+    """In place of giving way."""
+
+
+def _said(part):
+    return (
+        part.replica.group,
+        part.command.SerializeToString(),
+        part.packed,
+        [*map(id, part.results)],
+    )
+
+
+async def _check_parts(made, asked, call):
+    """The core's run gave way, so leaders may have changed since: here every replica leads."""
+    cluster, leading = call.node.cluster, SimpleNamespace(leading=True)
+
+    def replica_for_account(account_id):
+        return SimpleNamespace(
+            group=call.node.replica_for_account(account_id).group, leadership=leading
+        )
+
+    node = SimpleNamespace(cluster=cluster, replica_for_account=replica_for_account)
+    at_once = SimpleNamespace(node=node, step=SimpleNamespace(give_way=_go_on))
+    right = [
+        each for mail in asked for each in await parts.parts_of(mail, content.Budget(), at_once)
+    ]
+    assert [*map(_said, made)] == [*map(_said, right)]
+
+
 @contextmanager
 def compared():
     """A difference is raised where it is found, and again at the end: a node may have caught it."""
@@ -84,7 +115,18 @@ def compared():
 
         return call
 
+    async def run(request, asked, first, budget, call):
+        count, made = await _run(request, asked, first, budget, call)
+        try:
+            if made is not None:
+                await _check_parts(made, asked[first : first + count], call)
+        except Exception as error:
+            differences.append(error)
+            raise
+        return count, made
+
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(native_parts, "run", run)
         patch.setattr(library.log, "error", differences.append)
         for owner, name, check in (
             (MailStateMachine, "apply", _check_apply),

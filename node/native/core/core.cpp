@@ -2,6 +2,7 @@
 
 #include <exception>
 
+#include "deliveries.h"
 #include "mime/derive.h"
 #include "results.h"
 #include "state/machine.h"
@@ -39,6 +40,14 @@ extern "C" {
 
 Output mailraft_apply(const char* payload, size_t size, const char* rows, size_t rows_size) {
   return output_of([=] { return machine::apply(INPUT(payload, size), INPUT(rows, rows_size)); });
+}
+
+Output mailraft_check(const char* request, size_t size, size_t first) {
+  return output_of([=] { return deliveries::check(INPUT(request, size), first); });
+}
+
+Output mailraft_commands(const char* request, size_t size, const char* run, size_t run_size) {
+  return output_of([=] { return deliveries::commands(INPUT(request, size), INPUT(run, run_size)); });
 }
 
 Output mailraft_derive(const char* raw, size_t size) {

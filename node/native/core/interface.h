@@ -1,4 +1,4 @@
-// What goes in and out: native.proto, and the messages of API v1 that the core writes.
+// What goes in and out: native.proto, and the messages of API v1 that the core reads or writes.
 #pragma once
 
 #include "protobuf.h"
@@ -18,6 +18,65 @@ struct NativeApplied {
   string digest_input;
   FIELDS((1, wanted_account_ids)(2, wanted_hot_keys)(3, wanted_keys)(4, replies)(5, whole)
          (6, keys)(7, values)(8, deleted_keys)(9, account_keys)(10, digest_input))
+};
+
+struct Zstd {
+  Bytes data;
+  uint64_t size_bytes;
+  Bytes sha256;
+  uint32_t dictionary;
+  FIELDS((1, data)(2, size_bytes)(3, sha256)(4, dictionary))
+};
+
+struct Content {
+  optional<Bytes> raw;
+  optional<Zstd> zstd;
+  FIELDS((1, raw)(2, zstd))
+};
+
+struct Recipient {
+  Bytes account_id;
+  FIELDS((1, account_id))
+};
+
+struct Delivery {
+  Bytes request_id;
+  Content content;
+  int64_t internal_time_ms;
+  vector<Recipient> recipients;
+  Bytes traceparent;
+  FIELDS((1, request_id)(2, content)(4, internal_time_ms)(5, recipients)(6, traceparent))
+};
+
+struct DeliverMessagesRequest {
+  vector<Bytes> deliveries;
+  Bytes write_options;
+  FIELDS((1, deliveries)(3, write_options))
+};
+
+struct NativeChecked {
+  vector<Bytes> data;
+  Packed<uint64_t> sizes_bytes;
+  vector<Bytes> sha256s;
+  Packed<uint32_t> dictionaries;
+  Packed<int64_t> internal_times_ms;
+  vector<Bytes> account_ids;
+  FIELDS((1, data)(2, sizes_bytes)(3, sha256s)(4, dictionaries)(5, internal_times_ms)
+         (6, account_ids))
+};
+
+struct NativeOpened {
+  uint32_t first;
+  vector<Bytes> raws;
+  Packed<uint64_t> stored_bytes;
+  vector<Bytes> sha256s, fingerprints;
+  Packed<uint32_t> shards;
+  FIELDS((1, first)(2, raws)(3, stored_bytes)(4, sha256s)(5, fingerprints)(6, shards))
+};
+
+struct NativeCommands {
+  vector<string> commands, derived;
+  FIELDS((1, commands)(2, derived))
 };
 
 struct NativeResults {

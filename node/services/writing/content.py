@@ -13,6 +13,7 @@ import hashlib
 from typing import NamedTuple
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.internal.v1.native_pb2 import NativeDerived
 from mailraft.node.mailstore.messages import threads
 from mailraft.node.native.library import core
 from mailraft.node.services import validate
@@ -32,6 +33,10 @@ INLINE_MAX_BYTES = 128 * 1024
 # Uncompressed, of one call: 4 MiB of zeros compressed would be gigabytes.
 CONTENT_PER_CALL_MAX_BYTES = 64 * 1024 * 1024
 _SHA256_BYTES = 32
+
+# The fields of a Zstd: data, size, SHA-256, dictionary. Without a hash the data are raw.
+Given = tuple[bytes, int, bytes, int]
+Opened = tuple[bytes, bytes, bytes]  # raw, packed, SHA-256
 
 
 class Prepared(NamedTuple):
@@ -74,17 +79,21 @@ async def prepare(
     """dictionary: what all replicas have (dictionary_at). Raises BAD_FIELD, MESSAGE_TOO_LARGE,
     CONTENT_MISMATCH; OVERLOADED: the budget is spent.
     """
-    given: bytes | delivery_pb2.Zstd
     match content.WhichOneof("encoding"):
         case "raw":
-            given = content.raw
-            size_bytes = len(given)
+            data = content.raw
+            size_bytes, sha256, used = len(data), b"", bodies.NO_DICTIONARY
         case "zstd":
-            given = content.zstd
-            size_bytes = given.size_bytes
-            if len(given.sha256) != _SHA256_BYTES:
+            zstd = content.zstd
+            data, size_bytes, sha256, used = (
+                zstd.data,
+                zstd.size_bytes,
+                zstd.sha256,
+                zstd.dictionary,
+            )
+            if len(sha256) != _SHA256_BYTES:
                 raise validate.bad(f"{field}.zstd.sha256", "32 bytes")
-            if given.dictionary > bodies.MAIL_DICTIONARY:
+            if used > bodies.MAIL_DICTIONARY:
                 raise validate.bad(f"{field}.zstd.dictionary", "is not known here")
         case _:
             raise validate.bad(field, "raw or zstd")
@@ -93,7 +102,7 @@ async def prepare(
     if size_bytes > limits.MESSAGE_MAX_BYTES:
         raise _too_large(size_bytes)
     budget.take(size_bytes)
-    dictionary = bodies.suited(dictionary, size_bytes)
+    given = data, size_bytes, sha256, used
     if size_bytes <= INLINE_MAX_BYTES:
         return _prepare(given, derived, dictionary)
     return await asyncio.to_thread(_prepare, given, derived, dictionary)
@@ -106,7 +115,11 @@ def derived_of(given: message_pb2.Derived | None, raw: bytes) -> tuple[bytes, li
         serialized = given.SerializeToString(deterministic=True)
         if len(serialized) <= DERIVED_MAX_BYTES:
             return serialized, threads.keys_of(given)
-    begun = core.derive(raw)
+    return finished(core.derive(raw), raw)
+
+
+def finished(begun: NativeDerived | None, raw: bytes) -> tuple[bytes, list[int]]:
+    """As derived_of, from what the native core has read."""
     if begun is not None and is_complete(begun):
         return begun.derived, [*map(threads.key_of, begun.thread_ids[:])]
     made = derive(raw) if begun is None else completed(begun, raw)
@@ -125,26 +138,24 @@ def _too_large(size_bytes: int) -> errors.MessageTooLargeError:
     )
 
 
-def _prepare(
-    given: bytes | delivery_pb2.Zstd, derived: message_pb2.Derived | None, dictionary: int
-) -> Prepared:
-    if isinstance(given, bytes):
-        raw, packed, sha256 = given, bodies.pack(given, dictionary), hashlib.sha256(given).digest()
-    else:
-        raw, packed = _verified(given, dictionary)
-        sha256 = given.sha256
+def _prepare(given: Given, derived: message_pb2.Derived | None, dictionary: int) -> Prepared:
+    raw, packed, sha256 = opened(given, dictionary)
     return Prepared(packed, len(raw), sha256, *derived_of(derived, raw))
 
 
-def _verified(zstd: delivery_pb2.Zstd, dictionary: int) -> tuple[bytes, bytes]:
-    data, used = zstd.data, zstd.dictionary
+def opened(given: Given, dictionary: int) -> Opened:
+    """Of content whose fields are checked. Raises CONTENT_MISMATCH."""
+    data, size_bytes, sha256, used = given
+    dictionary = bodies.suited(dictionary, size_bytes)
+    if not sha256:
+        return data, bodies.pack(data, dictionary), hashlib.sha256(data).digest()
     try:
-        raw = bodies.open_zstd(data, zstd.size_bytes, used)
+        raw = bodies.open_zstd(data, size_bytes, used)
     except bodies.BodyCorruptError as error:
         raise errors.ContentMismatchError(str(error)) from None
-    if hashlib.sha256(raw).digest() != zstd.sha256:
+    if hashlib.sha256(raw).digest() != sha256:
         raise errors.ContentMismatchError("the content has another sha256 than declared")
     # A frame that is no smaller than the bytes only costs its readers time.
     if used == dictionary and len(data) < len(raw):
-        return raw, bodies.pack_zstd(data, used)
-    return raw, bodies.pack(raw, dictionary)
+        return raw, bodies.pack_zstd(data, used), sha256
+    return raw, bodies.pack(raw, dictionary), sha256

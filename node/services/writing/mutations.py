@@ -80,18 +80,17 @@ async def change(
     Preconditions are not content: a retry answers as the first time, whatever they are now.
     """
     said = (action if asked is None else asked).SerializeToString(deterministic=True)
-    command = command_pb2.Command(
-        request_id=request.request_id, fingerprint=fingerprint(name, said, content)
-    )
+    command, options = command_pb2.Command(), request.write_options
+    command.request_id, command.fingerprint = request.request_id, fingerprint(name, said, content)
     wanted = getattr(command, name)
     wanted.CopyFrom(action)
-    state = if_in_state(request.write_options)
+    state = if_in_state(options)
     if state is not None:
         wanted.if_in_state.CopyFrom(state)
     if if_object:
         wanted.if_object.CopyFrom(convert.parse_etag(if_object))
     replica = call.node.replica_for_account(request.account_id)
-    return await write(replica, command, request.write_options, call)
+    return await write(replica, command, options, call)
 
 
 async def write(
@@ -104,20 +103,20 @@ async def write(
     """Commits the command and waits for its level. Raises what the shard refuses it with, and
     Accepted.
     """
-    [done] = await write_all(replica, [Proposal(command, tuple(packed))], options, call)
+    level = write_levels.level_of(options, call)
+    [done] = await write_all(replica, [Proposal(command, tuple(packed))], level, call)
     if isinstance(done, Done):
         return done
     raise done
 
 
 async def write_all(
-    replica: Replica, proposals: Sequence[Proposal], options: common_pb2.WriteOptions, call: Call
+    replica: Replica, proposals: Sequence[Proposal], level: write_levels.WriteLevel, call: Call
 ) -> list[Done | errors.MailraftError]:
     """As write(), for commands of one kind at once; at the level ACCEPTED for one only.
 
     Raises what holds for all of them, and returns what each was refused with.
     """
-    level = write_levels.level_of(options, call)
     level.check(replica)
     if level.accepted and not _tells_what_remains(_command(proposals[0])):
         [only] = proposals

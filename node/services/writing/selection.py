@@ -69,9 +69,10 @@ def message_ids(asked: common_pb2.MessageIds, field: str) -> tuple[list[int], li
     """Their numbers, and those that name nothing."""
     if not 1 <= len(asked.ids) <= limits.MESSAGES_PER_COMMAND_MAX:
         raise validate.bad(field, f"1 to {limits.MESSAGES_PER_COMMAND_MAX}")
-    validate.unique(asked.ids, field)
+    ids = asked.ids[:]
+    validate.unique(ids, field)
     numbers, unknown = [], []
-    for each in asked.ids:
+    for each in ids:
         try:
             numbers.append(tokens.parse_message_id(each))
         except ValueError:

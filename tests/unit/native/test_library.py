@@ -9,7 +9,10 @@ import pytest
 from mailraft.node.mailstore import errors, rules
 from mailraft.node.mailstore.accounts import accounts
 from mailraft.node.native.library import PATH, Core, core
+from mailraft.node.services import validate
 from mailraft.node.services.mime import addresses, derive, message_ids, preview
+from mailraft.node.services.writing import content
+from mailraft.wire import bodies
 
 
 @pytest.mark.skipif(not shutil.which(os.environ.get("CXX", "c++")), reason="no compiler")
@@ -21,6 +24,7 @@ def test_it_is_built():
 def test_its_limits_are_those_of_python():
     """Each by its name."""
     modules = (rules, errors, accounts, addresses, derive, message_ids, preview)
+    modules += (bodies, content, validate)
     python = {name.lstrip("_"): value for each in modules for name, value in vars(each).items()}
     source = "".join(each.read_text("utf-8") for each in PATH.parent.rglob("*.h"))
     found = re.findall(r"^constexpr \w+ (?!USUAL)(\w+) = ([\d']+);", source, re.MULTILINE)

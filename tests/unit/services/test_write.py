@@ -474,7 +474,7 @@ async def test_a_bug_is_answered_with_an_incident(
     def broken(*_: object) -> None:
         raise KeyError(MAIL)
 
-    monkeypatch.setattr(content, "_prepare", broken)
+    monkeypatch.setattr(content, "opened", broken)
     async with running() as (_, calls):
         await calls.create(ALICE)
         with caplog.at_level(logging.ERROR):

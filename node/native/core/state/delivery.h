@@ -112,9 +112,7 @@ inline DeliverReply deliver(const Context& context, const Deliver& asked) {
   MessageRecord content = content_of(context, asked, 0);
   DeliverReply reply;
   for (const DeliverRecipient& to : asked.recipients) {
-    Bytes prefix = context.txn.prefix_of(to.account_id);
-    if (prefix.empty()) continue;
-    AccountChange account(context, prefix);
+    AccountChange account(context, context.txn.prefix_of(to.account_id));
     RecipientReply& answer = reply.recipients.emplace_back();
     answer.message = store(account, content, resolve(account, to.targets), to.keywords, false);
     answer.state = account.close();

@@ -23,9 +23,7 @@ inline string run(Transaction& txn, uint64_t index, const Command& command) {
   }
   require(command.body_count == (append ? append->items.size() : 0));
   Bytes account_id = append ? append->account_id : modify ? modify->account_id : move->account_id;
-  Bytes prefix = txn.prefix_of(account_id);
-  if (prefix.empty()) return "";
-  AccountChange account(context, prefix);
+  AccountChange account(context, txn.prefix_of(account_id));
   if (append) reply.append = delivery::append(context, account, *append);
   if (modify) reply.changed = modify_keywords(account, *modify);
   if (move) reply.mapped = move_messages(account, *move);

@@ -4,6 +4,7 @@
 #include "../bytes.h"
 
 constexpr uint32_t FORMAT = 1;
+constexpr size_t ACCOUNT_ID_MAX_BYTES = 255;
 constexpr size_t KEYWORD_MAX_BYTES = 255;
 constexpr size_t KEYWORDS_PER_MESSAGE_MAX = 128;
 constexpr size_t TARGETS_PER_MESSAGE_MAX = 64;
@@ -20,6 +21,12 @@ constexpr uint64_t REQUESTS_PER_SHARD_MAX = 50'000'000;
 constexpr uint64_t BODY_MAX_BYTES = 1'099'511'627'776;
 constexpr uint32_t INBOX = 1;
 constexpr Bytes SEEN = "$seen";
+
+// A UUIDv7.
+inline void require_request_id(Bytes request_id) {
+  Cursor id{request_id};
+  require(request_id.size() == 16 && id.peek(6) >> 4 == 7 && id.peek(8) >> 6 == 2);
+}
 
 // As a service proposes them: valid, in lower case, sorted, each once.
 inline void require_keywords(const vector<Bytes>& keywords) {

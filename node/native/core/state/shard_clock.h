@@ -21,8 +21,7 @@ inline int64_t time_of(Bytes request_id) { return keys::number_of(request_id.sub
 
 inline void check_request_id(Transaction& txn, Bytes request_id, int64_t now_ms) {
   if (request_id.empty()) return;
-  Cursor id{request_id};
-  require(request_id.size() == 16 && id.peek(6) >> 4 == 7 && id.peek(8) >> 6 == 2);
+  require_request_id(request_id);
   int64_t ahead_ms = time_of(request_id) - now_ms;
   txn.expect(-REQUEST_ID_WINDOW_MS <= ahead_ms && ahead_ms <= REQUEST_ID_FUTURE_MS);
 }

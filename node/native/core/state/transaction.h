@@ -10,6 +10,7 @@
 
 #include "../interface.h"
 #include "keys.h"
+#include "rules.h"
 
 class Transaction {
  public:
@@ -32,11 +33,15 @@ class Transaction {
     expect(!__builtin_add_overflow(counter, step, &counter));
   }
 
-  // Empty until it is given.
+  // The core cannot hash. Until it is given, a dry run goes on as if the account were in slot 0.
   Bytes prefix_of(Bytes account_id) {
+    require(account_id.size() <= ACCOUNT_ID_MAX_BYTES);
     auto [found, is_new] = prefixes_.try_emplace(account_id);
-    if (is_new) want(result_.wanted_account_ids, account_id);
-    expect(!found->second.empty());
+    if (is_new) {
+      want(result_.wanted_account_ids, account_id);
+      found->second = keep(Key("", uint16_t(0), uint8_t(account_id.size()), account_id));
+    }
+    require(!found->second.empty());
     return found->second;
   }
 

@@ -91,7 +91,7 @@ class NativeApplied(_message.Message):
     """The effects as the digest of a shard covers them."""
     @_builtins.property
     def wanted_account_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Accounts whose prefixes it wants."""
+        """Accounts whose prefixes it wants. Their keys below have the slot 0."""
 
     @_builtins.property
     def wanted_hot_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -210,3 +210,139 @@ class NativeResults(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NativeResults: _TypeAlias = NativeResults  # noqa: Y015
+
+@_typing.final
+class NativeChecked(_message.Message):
+    """A run of usual deliveries of a DeliverMessagesRequest that passed all checks, field by field."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    SIZES_BYTES_FIELD_NUMBER: _builtins.int
+    SHA256S_FIELD_NUMBER: _builtins.int
+    DICTIONARIES_FIELD_NUMBER: _builtins.int
+    INTERNAL_TIMES_MS_FIELD_NUMBER: _builtins.int
+    ACCOUNT_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def data(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Of each: its zstd frame, or its raw bytes."""
+
+    @_builtins.property
+    def sizes_bytes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Of each, uncompressed."""
+
+    @_builtins.property
+    def sha256s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Of each, as declared; empty for raw bytes."""
+
+    @_builtins.property
+    def dictionaries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Of each frame."""
+
+    @_builtins.property
+    def internal_times_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Of each, as asked."""
+
+    @_builtins.property
+    def account_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of all their recipients, in order."""
+
+    def __init__(
+        self,
+        *,
+        data: _abc.Iterable[_builtins.bytes] | None = ...,
+        sizes_bytes: _abc.Iterable[_builtins.int] | None = ...,
+        sha256s: _abc.Iterable[_builtins.bytes] | None = ...,
+        dictionaries: _abc.Iterable[_builtins.int] | None = ...,
+        internal_times_ms: _abc.Iterable[_builtins.int] | None = ...,
+        account_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_ids", b"account_ids", "data", b"data", "dictionaries", b"dictionaries", "internal_times_ms", b"internal_times_ms", "sha256s", b"sha256s", "sizes_bytes", b"sizes_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NativeChecked: _TypeAlias = NativeChecked  # noqa: Y015
+
+@_typing.final
+class NativeOpened(_message.Message):
+    """What a node found out about such a run."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRST_FIELD_NUMBER: _builtins.int
+    RAWS_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
+    SHA256S_FIELD_NUMBER: _builtins.int
+    FINGERPRINTS_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    first: _builtins.int
+    """The delivery that the run begins with."""
+    @_builtins.property
+    def raws(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Of each: the message."""
+
+    @_builtins.property
+    def stored_bytes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Of each, packed."""
+
+    @_builtins.property
+    def sha256s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Of each message."""
+
+    @_builtins.property
+    def fingerprints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Of each delivery."""
+
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Of all their recipients, in order."""
+
+    def __init__(
+        self,
+        *,
+        first: _builtins.int = ...,
+        raws: _abc.Iterable[_builtins.bytes] | None = ...,
+        stored_bytes: _abc.Iterable[_builtins.int] | None = ...,
+        sha256s: _abc.Iterable[_builtins.bytes] | None = ...,
+        fingerprints: _abc.Iterable[_builtins.bytes] | None = ...,
+        shards: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprints", b"fingerprints", "first", b"first", "raws", b"raws", "sha256s", b"sha256s", "shards", b"shards", "stored_bytes", b"stored_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NativeOpened: _TypeAlias = NativeOpened  # noqa: Y015
+
+@_typing.final
+class NativeCommands(_message.Message):
+    """What such a run proposes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMANDS_FIELD_NUMBER: _builtins.int
+    DERIVED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def commands(self) -> _containers.RepeatedCompositeFieldContainer[_command_pb2.Command]:
+        """For each delivery one a shard, in the order of their first recipients; without what is derived."""
+
+    @_builtins.property
+    def derived(self) -> _containers.RepeatedCompositeFieldContainer[Global___NativeDerived]:
+        """Of each message; empty where all is left to Python."""
+
+    def __init__(
+        self,
+        *,
+        commands: _abc.Iterable[_command_pb2.Command] | None = ...,
+        derived: _abc.Iterable[Global___NativeDerived] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "derived", b"derived"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NativeCommands: _TypeAlias = NativeCommands  # noqa: Y015

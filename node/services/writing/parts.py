@@ -1,0 +1,114 @@
+"""Checks a delivery, and makes its parts: a command for each shard that its recipients are in."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from mailraft.internal.v1 import command_pb2
+from mailraft.node.replica.shard import Replica
+from mailraft.node.services import validate
+from mailraft.node.services.base import Call
+from mailraft.node.services.reading import blob_source
+from mailraft.node.services.writing import mutations
+from mailraft.node.services.writing.content import Budget, Prepared, prepare
+from mailraft.node.services.writing.results import refuse
+from mailraft.v1 import delivery_pb2 as pb
+from mailraft.wire import bodies, errors, limits
+
+# A delivery, its recipients, and the result of each in the response.
+Asked = tuple[pb.Delivery, list[pb.Recipient], list[pb.RecipientResult]]
+
+
+@dataclass(slots=True)
+class Part:
+    """One delivery's command in one shard, and the results of the recipients that it is for."""
+
+    replica: Replica
+    delivery: pb.Delivery
+    command: command_pb2.Command
+    packed: tuple[bytes, ...] = ()
+    blob: tuple[int, int] | None = None  # named by its only recipient, in place of the content
+    results: list[pb.RecipientResult] = field(default_factory=list)
+
+
+async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
+    """A command for each shard, and one for each recipient that names a blob. Who cannot get the
+    mail is refused. Raises what is wrong with the delivery.
+    """
+    delivery, recipients, results = mail
+    _check_delivery(delivery, recipients)
+    parts: list[Part] = []
+    by_shard: dict[int, Part] = {}
+    content: Prepared | None = None
+    time_ms, fingerprint, last_place = delivery.internal_time_ms, b"", b""
+    for asked, result in zip(recipients, results, strict=True):
+        await call.step.give_way()
+        account_id = asked.account_id
+        try:
+            validate.account_id(account_id)
+            targets = validate.targets(asked.targets, "targets")
+            keywords = validate.keywords(asked.keywords, "keywords")
+            replica = mutations.leader(account_id, call)
+            blob = validate.blob_id(asked.blob_id) if asked.blob_id else None
+        except errors.MailraftError as error:
+            refuse([result], error)
+            continue
+        if blob is not None:
+            append = command_pb2.Append(account_id=account_id)
+            append.items.add(targets=targets, keywords=keywords, internal_time_ms=time_ms)
+            command = command_pb2.Command(request_id=delivery.request_id, append=append)
+            parts.append(Part(replica, delivery, command, blob=blob, results=[result]))
+            continue
+        if content is None:
+            derived = delivery.derived if delivery.HasField("derived") else None
+            dictionary = bodies.dictionary_at(call.node.cluster.feature_level)
+            content = await prepare(delivery.content, derived, budget, "content", dictionary)
+        place = mutations.placement(targets, keywords, time_ms)
+        if place != last_place:
+            fingerprint, last_place = mutations.fingerprint("deliver", content.sha256, place), place
+        part = by_shard.get(replica.group)
+        if part is None:
+            command = command_pb2.Command()  # filled so in half the time that its constructor takes
+            command.request_id, command.fingerprint = delivery.request_id, fingerprint
+            deliver = command.deliver
+            content.fill(deliver, ordinal=0)
+            deliver.internal_time_ms = time_ms
+            part = by_shard[replica.group] = Part(replica, delivery, command, (content.packed,))
+            parts.append(part)
+        recipient = part.command.deliver.recipients.add()
+        recipient.account_id, recipient.fingerprint = account_id, fingerprint
+        if targets:
+            recipient.targets.extend(targets)
+        if keywords:
+            recipient.keywords.extend(keywords)
+        part.results.append(result)
+    return parts
+
+
+async def name_blob(part: Part, blob: tuple[int, int], budget: Budget, call: Call) -> None:
+    """Only apply knows if the account may read it. So it is appended, as one message."""
+    delivery, append = part.delivery, part.command.append
+    found = await blob_source.named(
+        part.replica,
+        append.account_id,
+        delivery.request_id,
+        blob,
+        delivery.derived if delivery.HasField("derived") else None,
+        budget,
+        call,
+    )
+    (item,) = append.items
+    item.blob.CopyFrom(found.position)
+    item.derived = found.derived
+    place = mutations.placement(item.targets, item.keywords, item.internal_time_ms)
+    part.command.fingerprint = mutations.fingerprint("deliver", found.sha256, place)
+
+
+def _check_delivery(delivery: pb.Delivery, recipients: Sequence[pb.Recipient]) -> None:
+    validate.request_id(delivery.request_id)
+    validate.internal_time(delivery.internal_time_ms, "internal_time_ms")
+    if not 1 <= len(recipients) <= limits.RECIPIENTS_PER_DELIVERY_MAX:
+        raise validate.bad("recipients", f"1 to {limits.RECIPIENTS_PER_DELIVERY_MAX}")
+    if len(recipients) > 1:
+        validate.unique((each.account_id for each in recipients), "recipients")

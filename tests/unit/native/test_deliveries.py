@@ -1,0 +1,160 @@
+"""A DeliverMessages call is answered and stored the same with the native core and without it."""
+
+import math
+import random
+from contextlib import suppress
+
+import pytest
+from google.protobuf.message import DecodeError
+from tests.unit.services.test_node import ALICE, BOB, MAIL, FakeNode, delivery
+
+import fuzzing
+from both_cores import needs_core
+from mailraft.client.content import Packing, encode
+from mailraft.internal.v1 import command_pb2
+from mailraft.node.native.library import Core, core
+from mailraft.node.services import validate
+from mailraft.node.services.base import Call
+from mailraft.node.services.writing import content, mutations, native_parts
+from mailraft.node.services.writing.delivery import DeliverMessages
+from mailraft.v1 import delivery_pb2 as pb
+from mailraft.v1 import error_pb2
+from mailraft.wire import errors
+
+pytestmark = [needs_core, pytest.mark.timeout(120 + fuzzing.inputs() // 10)]
+
+NAMES = [f"user{number}" for number in range(12)]  # some are of a shard that is not here
+TIME_MAX_MS = validate.INTERNAL_TIME_MAX_MS
+ODDITIES = [
+    lambda it: setattr(it, "request_id", it.request_id[:15]),
+    lambda it: setattr(it, "request_id", bytes(16)),
+    lambda it: setattr(it, "request_id", b""),
+    lambda it: setattr(it, "internal_time_ms", TIME_MAX_MS + 1),
+    lambda it: setattr(it, "internal_time_ms", -TIME_MAX_MS - 1),
+    lambda it: it.ClearField("recipients"),
+    lambda it: it.ClearField("content"),
+    lambda it: it.recipients.append(it.recipients[0]),
+    lambda it: it.recipients.add(),
+    lambda it: it.recipients.add(account_id="é" * 128),
+    lambda it: it.recipients.add(account_id="x" * 255),
+    lambda it: it.recipients.extend(pb.Recipient(account_id=each) for each in NAMES[:2]),
+    lambda it: it.recipients[0].keywords.append("$Seen"),
+    lambda it: it.recipients[0].targets.add(mailbox_id="F1"),
+    lambda it: setattr(it.recipients[0], "blob_id", "B9-0"),
+    lambda it: setattr(it.derived, "parser_version", 1),
+    lambda it: setattr(it.content, "raw", b""),
+    lambda it: setattr(it.content, "raw", b"\xff no header"),
+    lambda it: setattr(it.content, "raw", b"x" * (content.INLINE_MAX_BYTES + 1)),
+    lambda it: setattr(it.content.zstd, "sha256", b""),
+    lambda it: setattr(it.content.zstd, "sha256", bytes(32)),
+    lambda it: setattr(it.content.zstd, "size_bytes", 7),
+    lambda it: setattr(it.content.zstd, "dictionary", 2),
+]
+
+
+async def with_accounts():
+    """A call at a new node, and the accounts that it has."""
+    call, here = Call(FakeNode(), math.inf), []
+    for name in (ALICE, BOB, *NAMES):
+        with suppress(errors.StaleRouteError):
+            command = command_pb2.Command(create_account={"account_id": name})
+            await mutations.propose(mutations.leader(name, call), command, call)
+            here.append(name)
+    return call, here
+
+
+def made_up(rng, here):
+    request = pb.DeliverMessagesRequest()
+    for _ in range(rng.choice((1, 3, 10, 40))):
+        raw = b"Message-ID: <%d@a>\r\n" % rng.randrange(9) + MAIL * rng.choice((1, 9))
+        one = delivery(raw, *rng.sample(here, rng.choice((1, 1, 4))))
+        one.content.CopyFrom(encode(raw, Packing(rng.random() < 0.8, rng.randrange(2))))
+        one.internal_time_ms = rng.choice((0, 0, 5, -TIME_MAX_MS, TIME_MAX_MS))
+        if rng.random() < 0.15:
+            rng.choice(ODDITIES)(one)
+        request.deliveries.append(one)
+    return request
+
+
+@pytest.fixture
+def runs(monkeypatch):
+    """How many deliveries the core made commands of, run by run."""
+    counts, real = [], native_parts.run
+
+    async def counted(*arguments):
+        count, made = await real(*arguments)
+        counts.extend([count] if made else [])
+        return count, made
+
+    monkeypatch.setattr(native_parts, "run", counted)
+    return counts
+
+
+async def test_usual_and_odd_deliveries_in_one_call(monkeypatch, runs):
+    rng = random.Random(fuzzing.seed())
+    for _ in range(fuzzing.inputs() // 300):
+        (native, here), (python, _) = await with_accounts(), await with_accounts()
+        for _ in range(15):
+            request = made_up(rng, here)
+            with monkeypatch.context() as patch:
+                patch.setattr(core, "why_not", "it is compared with Python")
+                right = await DeliverMessages(request, python)
+            assert await DeliverMessages(request, native) == right
+        for group, shard in native.node.shards.items():
+            other = python.node.shards[group]
+            assert shard.bodies == other.bodies
+            assert [*shard.view.scan(b"", b"\xff" * 9)] == [*other.view.scan(b"", b"\xff" * 9)]
+    assert sum(runs) > fuzzing.inputs() // 4
+
+
+async def test_damaged_requests(runs):
+    """tests/conftest.py compares what the core makes of them."""
+    rng = random.Random(fuzzing.seed())
+    call, here = await with_accounts()
+    requests = [made_up(rng, here) for _ in range(60)]
+    seeds = [each.SerializeToString() for each in requests if len(each.deliveries) <= 3]
+    for _ in range(fuzzing.inputs()):
+        damaged = fuzzing.changed(rng, seeds)
+        with suppress(DecodeError, errors.BadFieldError):
+            core.check(damaged, rng.randrange(4))
+            await DeliverMessages(pb.DeliverMessagesRequest.FromString(damaged), call)
+    assert runs
+
+
+async def test_runs_are_short(runs):
+    """The event loop waits for each."""
+    call, _ = await with_accounts()
+    mails = [MAIL] * 64 + [MAIL + b"x" * 100_000] * 4
+    request = pb.DeliverMessagesRequest(deliveries=[delivery(each, ALICE) for each in mails])
+    await DeliverMessages(request, call)
+    assert runs == [32, 32, 2, 2]
+
+
+async def test_a_run_counts_against_the_budget_of_its_call(monkeypatch):
+    monkeypatch.setattr(content, "CONTENT_PER_CALL_MAX_BYTES", 35 * len(MAIL))
+    call, _ = await with_accounts()
+    request = pb.DeliverMessagesRequest(deliveries=[delivery(MAIL, ALICE) for _ in range(40)])
+    results = (await DeliverMessages(request, call)).results
+    reasons = [each.recipients[0].reason for each in results]
+    assert reasons == [0] * 35 + [error_pb2.ERROR_REASON_OVERLOADED] * 5
+
+
+async def test_a_bug_over_one_mail_costs_only_that_mail(monkeypatch):
+    """The others of its run may be of other callers."""
+    real = content.finished
+    monkeypatch.setattr(content, "finished", lambda begun, raw: real(begun, {MAIL: raw}[raw]))
+    call, _ = await with_accounts()
+    deliveries = [delivery(each, ALICE) for each in (MAIL, MAIL + b"odd", MAIL)]
+    response = await DeliverMessages(pb.DeliverMessagesRequest(deliveries=deliveries), call)
+    assert [bool(each.recipients[0].code) for each in response.results] == [False, True, False]
+
+
+async def test_an_entry_of_deliveries_takes_two_calls(monkeypatch):
+    """One for the rows that it needs, one for the result."""
+    call, _ = await with_accounts()
+    await DeliverMessages(pb.DeliverMessagesRequest(deliveries=[delivery(MAIL, ALICE)]), call)
+    answers, real = [], Core.apply
+    monkeypatch.setattr(Core, "apply", lambda *given: answers.append(real(*given)) or answers[-1])
+    deliveries = [delivery(MAIL, ALICE) for _ in range(9)]
+    await DeliverMessages(pb.DeliverMessagesRequest(deliveries=deliveries), call)
+    assert [each.whole for each in answers] == [False, True]
