@@ -68,7 +68,7 @@ class Frames:
         frame, used_bytes = self._open.get((peer, bulk), (None, 0))
         if frame is None or used_bytes + size_bytes > FRAME_BYTES_MAX:
             frame, used_bytes = self._begin(peer, bulk=bulk), 0
-        frame.envelopes.append(envelope)
+        frame.envelopes.add().CopyFrom(envelope)  # append() would serialize and parse it
         self._open[peer, bulk] = (frame, used_bytes + size_bytes)
 
     def _begin(self, peer: NodeNumber, *, bulk: bool) -> raft_pb2.ExchangeRequest:

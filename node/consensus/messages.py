@@ -270,15 +270,14 @@ class DamagedEntryError(ValueError):
     """An entry's checksum does not match what arrived."""
 
 
-def entry_to_wire(entry: Entry) -> raft_pb2.LogEntry:
-    return raft_pb2.LogEntry(
-        index=entry.index,
-        term=entry.term,
-        kind=int(entry.kind),  # type: ignore[arg-type]  # same numbers, tested
-        payload=entry.payload,
-        bodies=entry.bodies,
-        crc32c=entry_checksum(entry),
-    )
+def entry_to_wire(entry: Entry, into: raft_pb2.LogEntry | None = None) -> raft_pb2.LogEntry:
+    """into: an empty one that is part of its message already, which saves copies of the bodies."""
+    wire = raft_pb2.LogEntry() if into is None else into
+    wire.index, wire.term = entry.index, entry.term
+    wire.kind = raft_pb2.EntryKind.ValueType(entry.kind)  # same numbers, tested
+    wire.payload, wire.crc32c = entry.payload, entry_checksum(entry)
+    wire.bodies.extend(entry.bodies)
+    return wire
 
 
 def entries_from_wire(wire: Iterable[raft_pb2.LogEntry]) -> list[Entry]:
@@ -289,7 +288,7 @@ def entries_from_wire(wire: Iterable[raft_pb2.LogEntry]) -> list[Entry]:
             kind = EntryKind(sent.kind)
         except ValueError as error:
             raise DamagedEntryError(f"entry {sent.index} is of unknown kind {sent.kind}") from error
-        entry = Entry(sent.index, sent.term, kind, sent.payload, tuple(sent.bodies))
+        entry = Entry(sent.index, sent.term, kind, sent.payload, tuple(sent.bodies[:]))
         if entry_checksum(entry) != sent.crc32c:
             raise DamagedEntryError(f"entry {sent.index} arrived damaged")
         entries.append(entry)

@@ -257,17 +257,13 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     # ---- messages -------------------------------------------------------------------------------
 
-    def send(self, to: ReplicaId, **body: Any) -> None:
-        """Queue one envelope; `body` is one field of Envelope.body."""
-        self.envelopes.append(
-            raft_pb2.Envelope(
-                group=self.group,
-                from_replica=self.replica,
-                to_replica=to,
-                term=self.term,
-                **body,
-            )
+    def send(self, to: ReplicaId, **body: Any) -> raft_pb2.Envelope:
+        """Queue one envelope; `body` is one field of Envelope.body, unless the caller fills it."""
+        envelope = raft_pb2.Envelope(
+            group=self.group, from_replica=self.replica, to_replica=to, term=self.term, **body
         )
+        self.envelopes.append(envelope)
+        return envelope
 
     def receive(self, sender: Node, message: dict[str, Any]) -> None:
         """Hand pysyncobj a message, in its own format."""

@@ -328,15 +328,11 @@ class Followers:
         previous_term = raft.journal.term(previous)
         if previous_term is None:
             raise ConsensusError(f"{node.id} needs entry {previous}, which is compacted")
-        raft.send(
-            node.id,
-            append_entries=raft_pb2.AppendEntries(
-                prev_log_index=previous,
-                prev_log_term=previous_term,
-                commit_index=raft.commit_index,
-                entries=[entry_to_wire(entry) for entry in entries],
-            ),
-        )
+        append = raft.send(node.id).append_entries
+        append.prev_log_index, append.prev_log_term = previous, previous_term
+        append.commit_index = raft.commit_index
+        for entry in entries:
+            entry_to_wire(entry, append.entries.add())
         last = entries[-1].index if entries else previous
         progress.sent(last, sum(entry.size_bytes for entry in entries))
         progress.commit_sent, progress.sent_behind = raft.commit_index, previous

@@ -24,10 +24,7 @@ from typing import Any
 
 import grpc
 
-from mailraft.internal.v1 import (
-    peer_service_pb2_grpc,
-    raft_pb2,
-)
+from mailraft.internal.v1 import raft_pb2
 from mailraft.node.consensus.frames import is_bulk
 from mailraft.node.consensus.messages import Event, PeerDown, PeerUp
 from mailraft.node.interfaces import ClusterView, Peer
@@ -52,6 +49,7 @@ HELLO_S_MAX = 2.0
 REFUSED_S = 0.2
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 1.0
 
+_EXCHANGE = "/mailraft.internal.v1.PeerService/Exchange"
 _Call = grpc.aio.StreamUnaryCall[Any, Any]
 
 
@@ -60,15 +58,15 @@ class _Lane:
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._queue: deque[raft_pb2.ExchangeRequest] = deque()
+        self._queue: deque[bytes] = deque()
         self._queue_bytes = 0
         self._ready = asyncio.Event()
 
     def put(self, frame: raft_pb2.ExchangeRequest) -> None:
-        size_bytes = frame.ByteSize()
-        if self._queue_bytes + size_bytes <= self._bytes_max:
-            self._queue.append(frame)
-            self._queue_bytes += size_bytes
+        serialized = frame.SerializeToString()  # ByteSize() costs as much
+        if self._queue_bytes + len(serialized) <= self._bytes_max:
+            self._queue.append(serialized)
+            self._queue_bytes += len(serialized)
             self._ready.set()
 
     def clear(self) -> None:
@@ -81,7 +79,7 @@ class _Lane:
         while not call.done():
             while self._queue:
                 await call.write(self._queue[0])  # counts until it is on its way
-                self._queue_bytes -= self._queue.popleft().ByteSize()
+                self._queue_bytes -= len(self._queue.popleft())
             self._ready.clear()
             if self._queue or call.done():
                 continue
@@ -182,11 +180,11 @@ class PeerLink:
     @contextlib.asynccontextmanager
     async def _stream(self, hello: raft_pb2.Hello) -> AsyncIterator[_Call]:
         async with open_channel(self._peer.address, self._credentials, _STREAM_OPTIONS) as channel:
-            stub = peer_service_pb2_grpc.PeerServiceStub(channel)
-            call = stub.Exchange()  # type: ignore[call-arg]  # written to, not iterated
+            exchange = channel.stream_unary(_EXCHANGE, None, None)  # its frames are serialized
+            call: _Call = exchange()  # type: ignore[call-arg]  # written to, not iterated
             try:
                 async with asyncio.timeout(HELLO_S_MAX):
-                    await call.write(raft_pb2.ExchangeRequest(hello=hello))
+                    await call.write(raft_pb2.ExchangeRequest(hello=hello).SerializeToString())
                     answer = await call.initial_metadata()  # sent when the Hello was accepted
                 if call.done():
                     await call  # raises what it was refused with
