@@ -64,6 +64,7 @@ async def with_accounts():
 
 
 def made_up(rng, here):
+    """A request in which some deliveries are odd."""
     request = pb.DeliverMessagesRequest()
     for _ in range(rng.choice((1, 3, 10, 40))):
         raw = b"Message-ID: <%d@a>\r\n" % rng.randrange(9) + MAIL * rng.choice((1, 9))
@@ -91,6 +92,7 @@ def runs(monkeypatch):
 
 
 async def test_usual_and_odd_deliveries_in_one_call(monkeypatch, runs):
+    """Answers, bodies and rows are equal."""
     rng = random.Random(fuzzing.seed())
     for _ in range(fuzzing.inputs() // 300):
         (native, here), (python, _) = await with_accounts(), await with_accounts()
@@ -131,6 +133,7 @@ async def test_runs_are_short(runs):
 
 
 async def test_a_run_counts_against_the_budget_of_its_call(monkeypatch):
+    """Only the mails behind the limit are refused."""
     monkeypatch.setattr(content, "CONTENT_PER_CALL_MAX_BYTES", 35 * len(MAIL))
     call, _ = await with_accounts()
     request = pb.DeliverMessagesRequest(deliveries=[delivery(MAIL, ALICE) for _ in range(40)])

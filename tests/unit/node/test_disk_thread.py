@@ -21,6 +21,8 @@ async def test_each_flush_has_a_sync_of_its_own():
 
 
 async def test_a_failed_sync_is_raised():
+    """The node ends on it."""
+
     def sync():
         raise OSError("the disk is gone")
 
