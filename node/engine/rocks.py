@@ -31,7 +31,7 @@ from rocksdict import (  # noqa: TID251
     WriteBatch,
 )
 
-from mailraft.node.engine import keys
+from mailraft.node.engine import keys, priority
 from mailraft.node.engine.backend import Batch, DiskUsage, Table
 from mailraft.node.engine.errors import (
     CorruptionError,
@@ -163,6 +163,7 @@ class RocksBackend:
         except Exception as error:
             raise _open_error(path, error) from error
         self._db: Rdict | None = db
+        priority.lower_background()
 
     @property
     def sequence(self) -> int:
