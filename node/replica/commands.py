@@ -53,9 +53,13 @@ def accounts_of(command: object) -> Set[str]:
     return {getattr(getattr(command, action), "account_id", "")} if action is not None else set()
 
 
-def request_id_of(command: object) -> bytes:
-    """Empty: its caller cannot repeat it."""
-    return command.request_id if isinstance(command, command_pb2.Command) else b""
+def request_of(command: object) -> bytes:
+    """What a repetition finds it by. Empty: its caller cannot repeat it."""
+    if not isinstance(command, command_pb2.Command) or not command.request_id:
+        return b""
+    # A delivery to many is several commands under one request_id.
+    recipients = command.deliver.recipients
+    return command.request_id + (recipients[0].account_id.encode() if recipients else b"")
 
 
 def repeats(command: object, first: object) -> bool:

@@ -29,10 +29,12 @@ SMALL_MESSAGES_MAX = 16
 # No more large commands are proposed while those touch so many messages that are not applied yet:
 # whatever is proposed behind them waits for them.
 OPEN_MESSAGES_MAX = 512
+# While other accounts write too, one entry of large commands is open at a time, and it is smaller.
+SHARED_MESSAGES_MAX = 128
+SHARED_S = 1.0  # others write, if one of them did so lately
 # A command that touches so many messages of one account is bulk work. While other accounts write
 # too, a pause follows it, so that most of their commands find no bulk entry ahead of them.
 BULK_MESSAGES_MIN = 100
-SHARED_S = 1.0  # others write, if one of them did so lately
 PAUSE_RATIO = 3.0  # to the time from its proposal until it was applied
 PAUSE_MAX_S = 0.25
 
@@ -146,13 +148,14 @@ class ProposalQueue:
         self.close_settled(now_s)
         if (self._large_is_next or not self._small) and self._may_open(now_s):
             self._large_is_next = False
-            taken = self._take(self._large)
+            shared = self._is_shared(now_s)
+            taken = self._take(self._large, SHARED_MESSAGES_MAX if shared else ENTRY_MESSAGES_MAX)
             self._open.extend(taken)
-            if now_s - self._shared_s < SHARED_S and any(each.is_bulk for each in taken):
+            if shared and any(each.is_bulk for each in taken):
                 self._bulk_s = now_s
             return taken
         self._large_is_next = True
-        return self._take(self._small)
+        return self._take(self._small, ENTRY_MESSAGES_MAX)
 
     def close_settled(self, now_s: float) -> None:
         """Forget large commands that are answered. The pause behind bulk work begins here."""
@@ -162,22 +165,26 @@ class ProposalQueue:
             self._pause_ends_s = now_s + min(PAUSE_RATIO * (now_s - self._bulk_s), PAUSE_MAX_S)
             self._bulk_s = None
 
+    def _is_shared(self, now_s: float) -> bool:
+        return now_s - self._shared_s < SHARED_S
+
     def _may_open(self, now_s: float) -> bool:
         return (
             bool(self._large)
+            and not (self._open and self._is_shared(now_s))
             and self._bulk_s is None
             and now_s >= self._pause_ends_s
             and self._large[0].behind <= self._taken
             and sum(waiting.messages for waiting in self._open) < OPEN_MESSAGES_MAX
         )
 
-    def _take(self, line: deque[Waiting]) -> list[Waiting]:
+    def _take(self, line: deque[Waiting], messages_max: int) -> list[Waiting]:
         taken: list[Waiting] = []
         size_bytes = messages = 0
         while line and len(taken) < ENTRY_COMMANDS_MAX and line[0].behind <= self._taken:
             size_bytes += line[0].proposal.size_bytes
             messages += line[0].messages
-            if taken and (size_bytes > ENTRY_BYTES_MAX or messages > ENTRY_MESSAGES_MAX):
+            if taken and (size_bytes > ENTRY_BYTES_MAX or messages > messages_max):
                 break
             waiting = line.popleft()
             self._bytes -= waiting.proposal.size_bytes

@@ -30,7 +30,7 @@ from mailraft.node.interfaces import (
     View,
 )
 from mailraft.node.replica import refusals
-from mailraft.node.replica.commands import repeats, request_id_of
+from mailraft.node.replica.commands import repeats, request_of
 from mailraft.node.replica.durability import WAITS_MAX, DiskWaits, Need, only
 from mailraft.node.replica.proposals import Committed, Placed, ProposalQueue, Waiting
 from mailraft.node.replica.read_indexes import ReadIndexes
@@ -95,7 +95,7 @@ class Replica:
         self.upkeep = asyncio.Lock()
         self._wake, self._now, self._standing = wake, now, standing
         self._queue = ProposalQueue()
-        # By request_id, for as long as they are in the queue or in the two below.
+        # By request, for as long as they are in the queue or in the two below.
         self._requests: WeakValueDictionary[bytes, Waiting] = WeakValueDictionary()
         self._proposed: dict[int, list[Waiting]] = {}  # by token, place in the log unknown yet
         self._placed: dict[int, Placed] = {}  # by index
@@ -337,15 +337,14 @@ class Replica:
             raise errors.OverloadedError(
                 f"shard {self.group} has {len(self._queue)} commands waiting"
             )
-        request_id = request_id_of(proposal.command)
-        if request_id:
-            self._requests[request_id] = waiting
+        if request := request_of(proposal.command):
+            self._requests[request] = waiting
         self._wake()
         return waiting
 
     def _repeated(self, command: object) -> Waiting | None:
         """The same request, if it is still open: a caller that lost patience asks again."""
-        first = self._requests.get(request_id_of(command)) if self.leadership.leading else None
+        first = self._requests.get(request_of(command)) if self.leadership.leading else None
         if first is None or first.settled or not repeats(command, first.proposal.command):
             return None
         return first

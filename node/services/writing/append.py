@@ -66,6 +66,7 @@ async def AppendMessages(
     done = await mutations.write(replica, command, request.write_options, call, packed)
     response = pb.AppendMessagesResponse(state=done.state, served=done.served)
     for stored in done.reply.append.messages:
+        await call.step.give_way()
         shown = response.messages.add(
             message_id=tokens.message_id(stored.message),
             blob_id=tokens.blob_id(stored.body.index, stored.body.ordinal),

@@ -1,7 +1,7 @@
 """DeliverMessages: many mails for many accounts of many shards, an answer for each recipient.
 
-A delivery becomes one command in each shard that its recipients are in, and all commands of the
-call are proposed at once: what arrives during one flush is one log entry.
+A delivery becomes a command in each shard that its recipients are in, or several if they are many.
+All commands of the call are proposed at once: what arrives during one flush is one log entry.
 
 Whose fault it is decides who is refused. The form of the call (counts, options) refuses the call.
 A delivery's request_id, content or number of recipients, or an account that it lists twice, refuse
@@ -21,7 +21,7 @@ from mailraft.node.services import convert, validate, write_levels
 from mailraft.node.services.base import Accepted, Call, to_error
 from mailraft.node.services.writing import mutations, native_parts
 from mailraft.node.services.writing.content import Budget
-from mailraft.node.services.writing.parts import Asked, Part, name_blob, parts_of
+from mailraft.node.services.writing.parts import Asked, Part, name_blob, parts_of, split
 from mailraft.node.services.writing.results import accepted, refuse, serialized
 from mailraft.v1 import common_pb2
 from mailraft.v1 import delivery_pb2 as pb
@@ -62,7 +62,7 @@ async def _all_parts(request: bytes, asked: list[Asked], budget: Budget, call: C
         unusual = 0 if made else unusual + 1
         parts += made or await _one_by_one(asked[first : first + count], budget, call)
         first += count
-    return parts
+    return [each for part in parts for each in split(part)]
 
 
 async def _one_by_one(asked: list[Asked], budget: Budget, call: Call) -> list[Part]:

@@ -22,6 +22,7 @@ async def ModifyKeywords(
     response.state = done.state
     response.served.CopyFrom(done.served)
     for changed in outcome.changed[:]:
+        await call.step.give_way()
         _show(changed, response.changed.add())
     if outcome.modified:
         response.modified_ids.extend(selection.modified_ids(outcome))

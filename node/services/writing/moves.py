@@ -57,7 +57,7 @@ async def MoveMessages(request: pb.MoveMessagesRequest, call: Call) -> pb.MoveMe
     return pb.MoveMessagesResponse(
         state=done.state,
         served=done.served,
-        moved=map(_mapping, outcome.mapped),
+        moved=[await _mapping(each, call) for each in outcome.mapped[:]],
         not_found_ids=chosen.not_found_ids(outcome.not_found),
         remaining=chosen.remaining(outcome.resume_uid),
     )
@@ -79,7 +79,7 @@ async def CopyMessages(request: pb.CopyMessagesRequest, call: Call) -> pb.CopyMe
     return pb.CopyMessagesResponse(
         state=done.state,
         served=done.served,
-        copied=map(_mapping, outcome.mapped),
+        copied=[await _mapping(each, call) for each in outcome.mapped[:]],
         not_found_ids=chosen.not_found_ids(outcome.not_found),
         remaining=chosen.remaining(outcome.resume_uid),
     )
@@ -113,8 +113,9 @@ def _target(asked: message_pb2.MailboxTarget) -> command_pb2.Target:
     return target
 
 
-def _mapping(mapped: command_pb2.MappedMessage) -> message_pb2.MessageMapping:
+async def _mapping(mapped: command_pb2.MappedMessage, call: Call) -> message_pb2.MessageMapping:
     """COPYUID (RFC 9051 section 7.1)."""
+    await call.step.give_way()
     return message_pb2.MessageMapping(
         message_id=tokens.message_id(mapped.message),
         source_uid=mapped.source_uid,

@@ -1,11 +1,14 @@
-"""Checks a delivery, and makes its parts: a command for each shard that its recipients are in."""
+"""Checks a delivery, and makes its parts: commands for the shards that its recipients are in."""
 
 from __future__ import annotations
 
+import copy
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.replica.proposals import SHARED_MESSAGES_MAX
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import validate
 from mailraft.node.services.base import Call
@@ -18,6 +21,8 @@ from mailraft.wire import bodies, errors, limits
 
 # A delivery, its recipients, and the result of each in the response.
 Asked = tuple[pb.Delivery, list[pb.Recipient], list[pb.RecipientResult]]
+# What the further copies of a body may cost for each recipient: a third of what its rows take.
+COPY_BYTES_MAX = 128
 
 
 @dataclass(slots=True)
@@ -83,6 +88,27 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
         if keywords:
             recipient.keywords.extend(keywords)
         part.results.append(result)
+    return parts
+
+
+def split(part: Part) -> list[Part]:
+    """Many recipients in several commands, so that other writes of the shard get in between.
+
+    Each command stores the body. So the larger it is, the more recipients share one.
+    """
+    if len(part.results) <= SHARED_MESSAGES_MAX:
+        return [part]
+    [packed] = part.packed
+    recipients = part.command.deliver.recipients[:]
+    count = math.ceil(len(recipients) / max(SHARED_MESSAGES_MAX, len(packed) / COPY_BYTES_MAX))
+    step = math.ceil(len(recipients) / count)  # evenly: a small rest would count as other writes
+    empty = copy.copy(part.command)
+    del empty.deliver.recipients[:]
+    parts = []
+    for first in range(0, len(recipients), step):
+        command = copy.copy(empty)
+        command.deliver.recipients.extend(recipients[first : first + step])
+        parts.append(replace(part, command=command, results=part.results[first : first + step]))
     return parts
 
 

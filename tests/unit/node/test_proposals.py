@@ -20,6 +20,7 @@ from mailraft.node.replica.proposals import (
     OPEN_MESSAGES_MAX,
     PAUSE_MAX_S,
     PAUSE_RATIO,
+    SHARED_MESSAGES_MAX,
     SHARED_S,
     Committed,
     ProposalQueue,
@@ -131,7 +132,17 @@ async def test_a_delivery_to_many_does_not_pause() -> None:
     """Later mail for any of its recipients waits behind it."""
     many = deliver(*map(str, range(200)))
     queue, (first, second, small) = await queue_of(many, many, deliver("alice"))
-    assert [queue.take(0.0) for _ in range(3)] == [[small], [first], [second]]
+    assert [queue.take(0.0) for _ in range(2)] == [[small], [first]]
+    first.answer(Committed(None, 7))
+    assert queue.take(0.1) == [second]
+
+
+async def test_others_wait_behind_one_small_entry_at_most() -> None:
+    """While they write. Afterwards large commands go together again, and at once."""
+    many = deliver(*map(str, range(SHARED_MESSAGES_MAX)))
+    queue, (*large, small) = await queue_of(many, many, many, deliver("alice"))
+    assert [queue.take(0.0) for _ in range(3)] == [[small], large[:1], []]
+    assert queue.take(LATER_S) == large[1:]
 
 
 async def test_what_nobody_waits_for_is_not_proposed() -> None:
@@ -196,6 +207,18 @@ async def test_a_repeated_request_joins_the_first() -> None:
     calls = await proposed(replica, [request()])  # it is not open any more
     assert replica.commands_waiting == 1
     calls[0].cancel()
+
+
+async def test_each_command_of_a_repeated_delivery_joins_its_own() -> None:
+    """They have one request_id."""
+    commands = [deliver("alice", "bob"), deliver("carol", "dave")]
+    for command in commands:
+        command.request_id = b"a request's id.."
+    replica = leader()
+    calls = await proposed(replica, commands * 2)
+    assert replica.commands_waiting == 2
+    for call in calls:
+        call.cancel()
 
 
 async def test_an_entry_behind_the_log_of_a_new_leader_is_given_up() -> None:
