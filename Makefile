@@ -109,8 +109,8 @@ BENCH_OPTIONS = $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(ROWS)
 bench: $(VENV) ## run a measurement: NAME=which (without: a list), QUICK=1 to see that it works
 	@$(BIN)/python -m bench $(NAME) $(BENCH_OPTIONS)
 
-.PHONY: bulk compare failover imap imap-idle imap-million import large load mailbox-size micro placement rehearse scale tradeoffs written
-bulk compare failover imap imap-idle imap-million import large load mailbox-size micro placement rehearse scale tradeoffs written:
+.PHONY: bulk compare failover imap imap-idle imap-million import large load mailbox-size micro placement profile rehearse scale tradeoffs written
+bulk compare failover imap imap-idle imap-million import large load mailbox-size micro placement profile rehearse scale tradeoffs written:
 	@$(MAKE) bench NAME=$@
 
 .PHONY: bench-check

@@ -22,6 +22,7 @@ BENCHES = {
     "mailbox-size": ("mailbox_size", "operations on mailboxes of up to a million messages"),
     "micro": ("micro.run", "processor time of each layer of a delivery (30 seconds)"),
     "placement": ("placement", "simulate placement on 1,000 nodes (no cluster)"),
+    "profile": ("profile", "where the time and the bytes of the compared works go (needs perf)"),
     "rehearse": ("rehearsal.day", "a day of operations under load; 1 if a promise was broken"),
     "scale": ("scale", "more nodes, shards, bytes and callers"),
     "written": ("written", "bytes a store writes for each byte of mail (no cluster)"),

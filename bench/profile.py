@@ -1,0 +1,162 @@
+"""Where the processor time and the written bytes of the compared works go: make profile.
+
+The cluster and the client are those of `make compare`. It needs perf (`apt install linux-perf`),
+and the right to watch the kernel with it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+import uvloop
+
+from bench import figures
+from bench.compare import disk, mails
+from bench.compare.mailraft_peer import MailraftClient, MailraftServer
+from bench.compare.results import QUICK, Scale
+from bench.compare.rows import ROWS
+from bench.harness import Work, cpu_s, run, run_units
+
+# Of each work, the first row that has an aim.
+TITLES: Final = {row.work: row.title for row in reversed(ROWS) if row.work and row.aims}
+# By a part of the name of a file of code. The first that fits counts.
+LIBRARIES: Final = {
+    "kernel": "kernel",
+    "rocksdict": "RocksDB",
+    "cygrpc": "gRPC",
+    "_message": "protobuf",
+    "libcore": "native core",
+    "python3": "Python",
+    "": "other",
+}
+SHOWN: Final = ("Python", "kernel", "RocksDB", "gRPC", "protobuf", "native core", "other")
+# By the name of a thread. Whatever the others write goes to the write-ahead log.
+WRITERS: Final = {"rocksdb:high": "blob files and tables", "rocksdb:low": "compaction"}
+LOG: Final = "write-ahead log"
+PERF_DEADLINE_S: Final = 60.0
+
+
+def shares(report: str) -> Counter[str]:
+    """Hundredths of a percent by library, from `perf report --sort dso`."""
+    found: Counter[str] = Counter()
+    for line in report.splitlines():
+        if line.strip() and not line.startswith("#"):
+            percent, _, file = line.partition("%")
+            library = next(name for part, name in LIBRARIES.items() if part in file)
+            found[library] += round(100 * float(percent))
+    return found
+
+
+async def _sampled(work: Work, pids: Sequence[int], seconds: float, samples: Path) -> Counter[str]:
+    watched = ",".join(map(str, pids))
+    # Not by the event loop: uvloop forks, and gRPC aborts in the child.
+    perf = await asyncio.to_thread(
+        subprocess.Popen,
+        ["perf", "record", "-q", "--event=cpu-clock", f"--pid={watched}", f"--output={samples}"],
+    )
+    try:
+        await run(work, seconds)
+    finally:
+        perf.send_signal(signal.SIGINT)
+        await asyncio.to_thread(perf.wait, PERF_DEADLINE_S)
+    report = await asyncio.to_thread(
+        subprocess.run,
+        ["perf", "report", "--stdio", "--sort=dso", f"--input={samples}"],
+        stdout=subprocess.PIPE,
+        timeout=PERF_DEADLINE_S,
+    )
+    found = shares(report.stdout.decode())
+    if not found["kernel"]:
+        raise SystemExit("perf may not watch the kernel: run this as root")
+    return found
+
+
+async def _row(
+    name: str, work: Work, pids: Sequence[int], seconds: float, folder: Path
+) -> list[str]:
+    await disk.settled(folder)  # compaction of the work before is not this one's
+    await run(work, seconds / 5)
+    before_s = cpu_s(pids)
+    done = await run(work, seconds)
+    used_s = cpu_s(pids) - before_s
+    found = await _sampled(work, pids, seconds, folder / f"{name}.perf")
+    row = [
+        TITLES[name].removesuffix(", p50"),
+        f"{done.per_s:,.0f}",
+        f"{(used_s + done.client_cpu_s) / done.took_s:.1f}",
+        *(f"{1000 * each / done.units:.2f}" for each in (done.client_cpu_s, used_s)),
+        *(f"{100 * found[each] / found.total():.0f}" for each in SHOWN),
+    ]
+    print(*row, flush=True)
+    return row
+
+
+def _written(pids: Iterable[int]) -> Counter[str]:
+    """Bytes so far, by what they are."""
+    found: Counter[str] = Counter()
+    for pid in pids:
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+                counts = (thread / "io").read_text("ascii").split()
+                what = WRITERS.get((thread / "comm").read_text("ascii").strip(), LOG)
+                found[what] += int(counts[counts.index("write_bytes:") + 1])
+    return found
+
+
+async def _bytes_row(work: Work, pids: Sequence[int], count: int, folder: Path) -> list[str]:
+    await disk.settled(folder)
+    before = _written(pids)
+    mail_bytes = await run_units(work, count) * mails.mean_bytes()
+    await disk.settled(folder)
+    written = _written(pids) - before
+    kinds = (LOG, *WRITERS.values())
+    return ["three nodes", *(f"{written[each] / mail_bytes:.2f}" for each in kinds)]
+
+
+async def _measure(folder: Path, scale: Scale) -> list[str]:
+    server, client = MailraftServer(), MailraftClient()
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(server.stop)
+        await server.start(folder / "cluster")
+        stack.push_async_callback(client.close)
+        await client.open(server.address, scale.large_mailbox)
+        gc.freeze()  # as the clients of the comparison do
+        pids, works = server.pids(), client.works
+        rows = [
+            await _row(name, works[name], pids, scale.slice_s, folder) for name in reversed(TITLES)
+        ]
+        written = await _bytes_row(works["bulk"], pids, scale.device_mails, folder)
+    heads = ["work", "a second", "busy cores", "client, ms", "nodes, ms"]
+    return [
+        *figures.table([*heads, *(f"{each}, %" for each in SHOWN)], rows),
+        "",
+        *figures.table(["bytes written a byte of mail", LOG, *WRITERS.values()], [written]),
+    ]
+
+
+def main(options: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench profile", description=__doc__)
+    parser.add_argument("--quick", action="store_true", help="less of all, and write no figures")
+    quick = parser.parse_args(options).quick
+    if shutil.which("perf") is None:
+        print("perf is not installed: apt install linux-perf", file=sys.stderr)
+        return 2
+    with tempfile.TemporaryDirectory(prefix="mailraft-profile-") as folder:
+        tables = uvloop.run(_measure(Path(folder), QUICK if quick else Scale()))
+    lines = [figures.source("make profile"), "", *tables]
+    print(*lines, sep="\n")
+    if not quick:
+        figures.write("profile", lines)
+    return 0
