@@ -171,7 +171,7 @@ def _is_second_inbox(
     if parent or name.upper() != _INBOX:
         return False
     inbox = queries.mailbox_by_role(view, action.account_id, common_pb2.MAILBOX_ROLE_INBOX)
-    return inbox.mailbox != number and inbox.name.upper() == _INBOX
+    return inbox.mailbox != number and not inbox.parent and inbox.name.upper() == _INBOX
 
 
 def _update(request: pb.UpdateMailboxRequest) -> command_pb2.UpdateMailbox:

@@ -312,6 +312,16 @@ async def test_the_inbox_has_its_name_in_any_case() -> None:
         assert (await alice.update(kept, "name", "subscribed")).subscribed
 
 
+async def test_an_inbox_below_another_mailbox_leaves_its_name_free() -> None:
+    """Nothing at the top is called so then."""
+    async with opened() as alice:
+        await alice.update(mailbox_pb2.Mailbox(id=INBOX, parent_id=OTHER), "parent_id")
+        request = mailbox_pb2.CreateMailboxRequest(
+            account_id=ALICE, request_id=request_id(), mailbox=mailbox_pb2.Mailbox(name="INBOX")
+        )
+        assert (await alice.calls.mailboxes.CreateMailbox(request)).mailbox.name == "INBOX"
+
+
 async def test_accounts_are_updated_and_deleted() -> None:
     """The undelete window is kept; deleting needs force, and answers with the last state."""
     async with opened() as alice:
