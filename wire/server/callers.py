@@ -25,7 +25,7 @@ BURST_S = 2.0
 # windows, and by how many messages of one caller are received at a time.
 HELD_BYTES_MAX = 512 * 1024 * 1024
 HELD_BYTES_OF_ONE_MAX = HELD_BYTES_MAX // 2
-RECEIVED_AT_ONCE_MAX = 32
+RECEIVED_AT_ONCE_MAX = 16  # gRPC holds each twice for a moment: 128 MiB
 CALLERS_KEPT = 1_024
 # When to come back: the later, the more are refused. With n callers that come back when asked to,
 # there are about 10 * sqrt(n) refusals a second: they cost little, however many callers there are.
