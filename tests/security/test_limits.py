@@ -27,7 +27,7 @@ from mailraft.wire import credentials, errors, limits
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server import incoming
 from mailraft.wire.server.access import Role
-from mailraft.wire.server.callers import CallerLimits
+from mailraft.wire.server.callers import Bucket, CallerLimits
 from two_ports import Ports, serving
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(180)]
@@ -142,15 +142,21 @@ async def test_recipients_in_a_second(ports: Ports, port: str) -> None:
 
 
 @BOTH_PORTS
-async def test_bytes_in_a_second(ports: Ports, port: str) -> None:
+async def test_bytes_in_a_second(ports: Ports, port: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of requests that are no good, too: they are counted before they are parsed."""
+    real, began_s = Bucket.wait_s, time.monotonic()
+
+    def within_an_instant(bucket: Bucket, now_s: float) -> float:
+        return real(bucket, began_s if bucket.per_s == LOW.bytes_per_s else now_s)
+
+    monkeypatch.setattr(Bucket, "wait_s", within_an_instant)
     request = b"\xff" * (3 * 1024 * 1024)
     async with opened(ports, port) as channel:
         found = [
             await told(channel.unary_unary(GET)(request, timeout=DEADLINE_S)) for _ in range(12)
         ]
-        assert isinstance(found[0], errors.BadFieldError)
-        assert isinstance(found[-1], errors.RateLimitedError)
+        # The sixth takes the last of two seconds' bytes.
+        assert [*map(type, found)] == [errors.BadFieldError] * 6 + [errors.RateLimitedError] * 6
         await others_are_served(ports, port)
 
 
