@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 
 from mailraft.wire import errors
 
-LEVEL = 3  # that this version understands
+LEVEL = 4  # that this version understands
 FIRST = 1  # where nothing says otherwise
 # Nodes know the cluster's undelete window, and commands carry it.
 UNDELETE_WINDOW = 2
@@ -33,7 +33,7 @@ KEPT_UIDS = 3
 # Commands say how large a step of upkeep is.
 SMALL_STEPS = 3
 # The version that each came with.
-VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0"})
+VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"})
 
 # Sent with the answer to a Hello.
 _METADATA_KEY = "mailraft-feature-level"
