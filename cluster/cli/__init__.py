@@ -23,7 +23,7 @@ COMMANDS = {
     "router": ("mailraft.cluster.cli.start.processes", "router", START),
     "gateway": ("mailraft.cluster.cli.start.processes", "gateway", START),
     "account": ("mailraft.cluster.cli.mail.account", "app", MAIL),
-    "alias": ("mailraft.cluster.cli.mail.login", "aliases", MAIL),
+    "alias": ("mailraft.cluster.cli.mail.alias", "aliases", MAIL),
     "mailbox": ("mailraft.cluster.cli.mail.mailbox", "app", MAIL),
     "mail": ("mailraft.cluster.cli.mail.mail", "app", MAIL),
     "locate": ("mailraft.cluster.cli.mail.account", "locate", MAIL),

@@ -1,4 +1,4 @@
-"""mailraft account password and import, mailraft alias: who can log in, and as whom."""
+"""mailraft account password and account import: the credentials of accounts."""
 
 from __future__ import annotations
 
@@ -12,15 +12,6 @@ from mailraft.cluster.cli.output import Output, emit, say
 from mailraft.cluster.cli.session import DryRunOption, Session, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.wire import errors
-from mailraft.wire.limits import PAGE_SIZE_MAX
-
-aliases = typer.Typer(
-    help="Other names of accounts: set, list, delete.", no_args_is_help=True, rich_markup_mode=None
-)
-
-AliasArgument = Annotated[
-    str, typer.Argument(metavar="ALIAS", help="For example info@example.org.")
-]
 
 
 @client_command
@@ -128,58 +119,6 @@ async def _create(it: Session, account: str) -> None:
         await it.client.get_account(account)
     except errors.AccountNotFoundError:
         await it.client.create_account(account)
-
-
-@aliases.command("set")
-@client_command
-async def set_(
-    it: Session,
-    alias: AliasArgument,
-    targets: Annotated[
-        list[str], typer.Argument(metavar="ACCOUNT...", help="Accounts, or addresses elsewhere.")
-    ],
-) -> None:
-    """Have mail to a name go to others. With one account its owner can log in by that name.
-
-    Example: mailraft alias set info@example.org alice bob
-    """
-    await it.client.set_alias(alias, targets)
-    it.tell(f"{alias} → {' '.join(targets)}", {"alias": alias, "targets": targets})
-
-
-@aliases.command("list")
-@client_command
-async def list_aliases(
-    it: Session,
-    account: Annotated[
-        str, typer.Argument(metavar="ACCOUNT", help="Only aliases that lead to it.")
-    ] = "",
-) -> None:
-    """List aliases and what they stand for.
-
-    Example: mailraft alias list alice
-    """
-    found = [
-        (each.name, list(each.targets))
-        async for each in it.client.list_aliases(page_size=PAGE_SIZE_MAX)
-        if not account or account in each.targets
-    ]
-    found.sort()
-    described = [{"alias": name, "targets": targets} for name, targets in found]
-    emit(it.output, described, ("ALIAS", "TARGETS"), [(name, " ".join(to)) for name, to in found])
-
-
-@aliases.command("delete")
-@client_command
-async def delete_alias(it: Session, alias: AliasArgument, dry_run: DryRunOption = False) -> None:
-    """Delete an alias. Accounts and their mail stay.
-
-    Example: mailraft alias delete info@example.org
-    """
-    targets = list((await it.client.get_alias(alias)).targets)
-    if not dry_run:
-        await it.client.delete_alias(alias)
-    it.tell(f"deleted {alias}", {"alias": alias, "targets": targets}, dry=dry_run)
 
 
 def _day(time_ms: int) -> str:
