@@ -1,0 +1,35 @@
+"""Keeps long computations from blocking the event loop that all connections share."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterable
+from typing import Final, TypeVar
+
+T = TypeVar("T")
+
+# Another user's command needs about ten iterations of the event loop, and a long computation runs
+# for one time slice in each of them.
+TIME_SLICE_S: Final = 0.002
+
+
+class Pacer:
+    """Divides one computation into time slices."""
+
+    def __init__(self) -> None:
+        self._slice_end_s = time.monotonic() + TIME_SLICE_S
+
+    async def checkpoint(self) -> None:
+        """Yield to the event loop if the current time slice is used up."""
+        if time.monotonic() >= self._slice_end_s:
+            await asyncio.sleep(0)
+            self._slice_end_s = time.monotonic() + TIME_SLICE_S
+
+
+async def paced(items: Iterable[T]) -> AsyncIterator[T]:
+    """Iterate over the items, and yield to the event loop after each time slice."""
+    pacer = Pacer()
+    for item in items:
+        yield item
+        await pacer.checkpoint()
