@@ -297,7 +297,7 @@ def _in_charset(words: Scanner) -> Key:
 
 def _thread(words: Scanner, by_uid: bool) -> c.Command:
     algorithm = words.atom()
-    if algorithm not in ("REFERENCES", "ORDEREDSUBJECT"):
+    if algorithm not in ("REFERENCES", "REFS", "ORDEREDSUBJECT"):
         raise BadError(f"THREAD knows no {algorithm}")
     words.space()
     return c.Thread(by_uid, algorithm, _in_charset(words))
