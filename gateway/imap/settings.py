@@ -15,6 +15,10 @@ APPENDED_MAX = 256
 ERRORS_MAX = 20  # in a row, then the connection ends
 LOGINS_MAX = 5  # that fail, likewise
 CACHE_BYTES = 128 * 1024 * 1024  # of the indexes of all mailboxes
+# A desktop client opens a connection for each mailbox that it watches, on each device.
+CONNECTIONS_PER_USER_MAX = 200
+# All users of a webmail server, or of an office behind NAT, share one address.
+CONNECTIONS_PER_ADDRESS_MAX = 5_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,3 +34,7 @@ class ImapSettings:
     write_timeout_s: float = 120.0
     message_max_bytes: int = limits.UPLOAD_MAX_BYTES
     cache_bytes: int = CACHE_BYTES
+    # Whether an account's first login creates Sent, Drafts, Trash, Junk and Archive.
+    default_mailboxes: bool = False
+    connections_per_user_max: int = CONNECTIONS_PER_USER_MAX
+    connections_per_address_max: int = CONNECTIONS_PER_ADDRESS_MAX
