@@ -47,6 +47,17 @@ class Addresses:
         await self._follow(address, found, 0)
         return tuple(found)
 
+    async def login_account(self, name: str) -> str:
+        """Return the id of the one account that a login name identifies, or "" if there is none.
+
+        Raises MailraftError.
+        """
+        try:
+            accounts = {place.account_id for place in await self.places(name)}
+        except LeadsElsewhereError:
+            return ""
+        return accounts.pop() if len(accounts) == 1 else ""
+
     async def is_known(self, address: str) -> bool:
         """Whether it is an account or an alias."""
         return await self._known(address) != (None, None)
