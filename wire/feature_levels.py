@@ -32,6 +32,8 @@ DERIVE_AGAIN = 3
 KEPT_UIDS = 3
 # Commands say how large a step of upkeep is.
 SMALL_STEPS = 3
+# Duplicates of messages share an EMAILID, may exceed the quota, and can result from a move.
+IMAP_COPIES = 4
 # The version that each came with.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"})
 
@@ -58,6 +60,10 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.UpdateMailbox.uid_next": KEPT_UIDS,
         "mailraft.internal.v1.AppendItem.uid": KEPT_UIDS,
         "mailraft.internal.v1.Command.step_messages": SMALL_STEPS,
+        "mailraft.internal.v1.MoveMessages.duplicate": IMAP_COPIES,
+        "mailraft.internal.v1.CopyMessages.record_original": IMAP_COPIES,
+        "mailraft.internal.v1.CopyMessages.exceed_quota": IMAP_COPIES,
+        "mailraft.internal.v1.MessageRecord.original_message": IMAP_COPIES,
     }
 )
 # What is new and needs no level: why.

@@ -96,18 +96,21 @@ class Mutations(Base):
         to: Mailbox,
         *,
         source: Mailbox = "",
+        duplicate: bool = False,
         **args: Unpack[WriteArgs],
     ) -> message_service_pb2.MoveMessagesResponse:
         """Moves messages: at every moment each is in exactly one of the two mailboxes.
 
-        source: by ids the mailbox to take them out of; by UIDs it is known. Raises
-        MailboxNotFoundError, UidValidityMismatchError.
+        source: by ids the mailbox to take them out of; by UIDs it is known.
+        duplicate: if the target already holds a message, add a duplicate with a new UID; this
+        needs feature level 4. Raises MailboxNotFoundError, UidValidityMismatchError.
         """
         request = message_service_pb2.MoveMessagesRequest(
             account_id=account_id,
             messages=calls.selector(messages),
             source_mailbox_id=self._mailbox_id(account_id, source, args),
             target=calls.target(to),
+            duplicate=duplicate,
         )
         reply: message_service_pb2.MoveMessagesResponse = self._write_all(request, args)
         return reply
@@ -119,10 +122,12 @@ class Mutations(Base):
         to: Mailbox,
         *,
         duplicate: bool = False,
+        exceed_quota: bool = False,
         **args: Unpack[WriteArgs],
     ) -> message_service_pb2.CopyMessagesResponse:
         """Puts messages into one mailbox more, or (duplicate) makes new ones of the same bytes.
 
+        exceed_quota: duplicates may raise the usage to twice the quota (from feature level 4).
         Raises MailboxNotFoundError, UidValidityMismatchError, OverQuotaError (duplicate).
         """
         duplicates, links = (
@@ -134,6 +139,7 @@ class Mutations(Base):
             messages=calls.selector(messages),
             target=calls.target(to),
             mode=duplicates if duplicate else links,
+            exceed_quota=exceed_quota,
         )
         reply: message_service_pb2.CopyMessagesResponse = self._write_all(request, args)
         return reply

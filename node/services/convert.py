@@ -136,6 +136,8 @@ class Messages:
         message.id, message.size_bytes = tokens.message_id(record.message), record.size_bytes
         message.blob_id = tokens.blob_id(body.index, body.ordinal)
         message.thread_id = tokens.thread_id(record.thread)
+        if record.original_message:
+            message.original_id = tokens.message_id(record.original_message)
         message.internal_time_ms = record.internal_time_ms
         message.created_modseq, message.modseq = record.created_modseq, record.modseq
         if record.keywords:  # most new mail has none, and that costs

@@ -70,6 +70,7 @@ def add(
     mailboxes: Sequence[record_pb2.MailboxRecord],
     *,
     deleted: bool = False,
+    quota_factor: int | None = 1,
 ) -> None:
     """Gives the record a number of its own and puts it in. A thread it has already it keeps."""
     record = account.record
@@ -79,7 +80,7 @@ def add(
     message.thread = threads.join(
         account.txn, account.prefix, message.thread_keys[:], message.thread or number
     )
-    admit(account, message, mailboxes, deleted=deleted)
+    admit(account, message, mailboxes, deleted=deleted, quota_factor=quota_factor)
     record.next_message = number + 1
     blobs.refer(account.txn, account.prefix, body)
 
@@ -90,9 +91,10 @@ def admit(
     mailboxes: Sequence[record_pb2.MailboxRecord],
     *,
     deleted: bool = False,
+    quota_factor: int | None = 1,
 ) -> None:
     """Counts a message and puts it into its mailboxes. References to its body are the caller's."""
-    use_quota(account.record, message.size_bytes)
+    use_quota(account.record, message.size_bytes, quota_factor)
     message.modseq = account.modseq
     number, thread = message.message, message.thread
     account.created(_MESSAGE, number, thread=thread)
@@ -140,11 +142,17 @@ def resolve(
     return list(found.values())  # tidy: a plain dict
 
 
-def use_quota(record: record_pb2.AccountRecord, size_bytes: int) -> None:
-    """Counts a message once, however many mailboxes it is in (RFC 9208 sections 5.1 and 5.2)."""
+def use_quota(record: record_pb2.AccountRecord, size_bytes: int, factor: int | None = 1) -> None:
+    """Counts a message once, however many mailboxes it is in (RFC 9208 sections 5.1 and 5.2).
+
+    The usage may reach `factor` times the quota. With None, the quota is not enforced.
+    """
     used_bytes = record.used_bytes + size_bytes
     used_messages = record.used_messages + 1
-    if (0 < record.quota_bytes < used_bytes) or (0 < record.quota_messages < used_messages):
+    if factor is not None and (
+        0 < record.quota_bytes * factor < used_bytes
+        or 0 < record.quota_messages * factor < used_messages
+    ):
         raise Refused(
             error_pb2.ERROR_REASON_OVER_QUOTA,
             "the account's quota would be passed",

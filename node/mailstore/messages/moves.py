@@ -16,6 +16,9 @@ from mailraft.node.mailstore.messages.selection import Selected
 from mailraft.node.mailstore.transaction import Context
 from mailraft.v1 import error_pb2
 
+# Enough to copy all mail of a full account to the trash. Changing it changes the log format.
+EXCEEDED_QUOTA_FACTOR = 2
+
 
 def update(context: Context, command: command_pb2.UpdateMemberships) -> command_pb2.Reply:
     """Adds, removes and marks; refused as a whole if a message would be in no mailbox."""
@@ -64,6 +67,7 @@ def move(context: Context, command: command_pb2.MoveMessages) -> command_pb2.Rep
     found.sort(key=lambda pair: pair[0])  # UIDs in the target rise as those of the source
     for uid, each in found:
         place = memberships.find(each.message, target.mailbox)
+        new_message = 0
         if source != target.mailbox:
             message = selection.edit(account, each.message.message)
             place = memberships.find(message, target.mailbox)
@@ -72,9 +76,13 @@ def move(context: Context, command: command_pb2.MoveMessages) -> command_pb2.Rep
             memberships.leave(account, message, left)
             if place is None:
                 place = memberships.join(account, target, message)
+            elif command.duplicate:
+                # The number of memberships stays the same, which bounds the excess over the quota.
+                made = _duplicate(account, message, target, record_original=True, quota_factor=None)
+                place, new_message = made.memberships[0], made.message
             account.message_changed(message)
         assert place is not None
-        _map(outcome, each, uid, target, place)
+        _map(outcome, each, uid, target, place, new_message)
     return command_pb2.Reply(format=rules.FORMAT, mapped=outcome, state=account.close())
 
 
@@ -86,7 +94,13 @@ def copy(context: Context, command: command_pb2.CopyMessages) -> command_pb2.Rep
     outcome = command_pb2.MapOutcome(not_found=selected.not_found, resume_uid=selected.resume_uid)
     for each in selected.found:
         if command.duplicate:
-            message = _duplicate(account, each.message, target)
+            message = _duplicate(
+                account,
+                each.message,
+                target,
+                record_original=command.record_original,
+                quota_factor=EXCEEDED_QUOTA_FACTOR if command.exceed_quota else 1,
+            )
             _map(outcome, each, each.uid, target, message.memberships[0], message.message)
             continue
         place = memberships.find(each.message, target.mailbox)
@@ -133,13 +147,20 @@ def _update_one(
 
 
 def _duplicate(
-    account: AccountChange, message: record_pb2.MessageRecord, target: record_pb2.MailboxRecord
+    account: AccountChange,
+    message: record_pb2.MessageRecord,
+    target: record_pb2.MailboxRecord,
+    *,
+    record_original: bool,
+    quota_factor: int | None,
 ) -> record_pb2.MessageRecord:
     made = record_pb2.MessageRecord()
     made.CopyFrom(message)
     del made.memberships[:]
+    if record_original:
+        made.original_message = message.original_message or message.message
     body = blobs.known_body(account.txn, account.prefix, message.body)
-    messages.add(account, made, body, [target])
+    messages.add(account, made, body, [target], quota_factor=quota_factor)
     return made
 
 

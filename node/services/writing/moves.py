@@ -8,7 +8,7 @@ from mailraft.node.services.base import Call
 from mailraft.node.services.writing import mutations, selection
 from mailraft.v1 import message_pb2
 from mailraft.v1 import message_service_pb2 as pb
-from mailraft.wire import limits, tokens
+from mailraft.wire import feature_levels, limits, tokens
 
 _COPY_MODES = pb.CopyMode.values()
 
@@ -51,6 +51,7 @@ async def MoveMessages(request: pb.MoveMessagesRequest, call: Call) -> pb.MoveMe
         messages=chosen.selection,
         source=validate.mailbox_id(source) if source else 0,
         target=_target(request.target),
+        duplicate=request.duplicate,
     )
     done = await mutations.change(request, call, "move_messages", action, chosen.content)
     outcome = done.reply.mapped
@@ -68,13 +69,21 @@ async def CopyMessages(request: pb.CopyMessagesRequest, call: Call) -> pb.CopyMe
     chosen = selection.chosen(request.messages)
     if request.mode not in _COPY_MODES:
         raise validate.bad("mode", f"{request.mode} is no mode")
-    action = command_pb2.CopyMessages(
+    asked = command_pb2.CopyMessages(
         account_id=request.account_id,
         messages=chosen.selection,
         target=_target(request.target),
         duplicate=request.mode == pb.COPY_MODE_DUPLICATE,
     )
-    done = await mutations.change(request, call, "copy_messages", action, chosen.content)
+    # What depends on the feature level stays out of the fingerprint, so that a retry is still
+    # recognized after the upgrade has been finalized.
+    action = command_pb2.CopyMessages()
+    action.CopyFrom(asked)
+    if asked.duplicate and call.node.cluster.feature_level >= feature_levels.IMAP_COPIES:
+        action.record_original, action.exceed_quota = True, request.exceed_quota
+    done = await mutations.change(
+        request, call, "copy_messages", action, chosen.content, asked=asked
+    )
     outcome = done.reply.mapped
     return pb.CopyMessagesResponse(
         state=done.state,

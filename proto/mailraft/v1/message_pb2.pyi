@@ -106,10 +106,9 @@ class Message(_message.Message):
     DERIVED_FIELD_NUMBER: _builtins.int
     HEADER_FIELD_NUMBER: _builtins.int
     CRLF_SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    ORIGINAL_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """Given at delivery, never reused, unchanged by moves (OBJECTID, RFC 8474:
-    EMAILID; JMAP Email id).
-    """
+    """Given at delivery, never reused, unchanged by moves (JMAP Email id)."""
     blob_id: _builtins.str
     """Names the bytes, for BlobService."""
     size_bytes: _builtins.int
@@ -134,6 +133,11 @@ class Message(_message.Message):
     """View HEADER. size_bytes once each bare LF is a CRLF (RFC822.SIZE). 0 if the
     message was uploaded in several parts, or expunged while this was read: ask
     GetStructure.
+    """
+    original_id: _builtins.str
+    """For a duplicate made at feature level 4 or later, the id of the message that
+    it descends from, which may have been expunged since. Otherwise empty. The
+    EMAILID of a message (RFC 8474 section 5.1) is this id if set, or else `id`.
     """
     @_builtins.property
     def keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -168,10 +172,11 @@ class Message(_message.Message):
         derived: Global___Derived | None = ...,
         header: _builtins.bytes = ...,
         crlf_size_bytes: _builtins.int = ...,
+        original_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["derived", b"derived"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "created_modseq", b"created_modseq", "crlf_size_bytes", b"crlf_size_bytes", "derived", b"derived", "header", b"header", "id", b"id", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "modseq", b"modseq", "size_bytes", b"size_bytes", "thread_id", b"thread_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "created_modseq", b"created_modseq", "crlf_size_bytes", b"crlf_size_bytes", "derived", b"derived", "header", b"header", "id", b"id", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "modseq", b"modseq", "original_id", b"original_id", "size_bytes", b"size_bytes", "thread_id", b"thread_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -814,10 +814,16 @@ class MoveMessagesRequest(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     SOURCE_MAILBOX_ID_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
+    DUPLICATE_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     source_mailbox_id: _builtins.str
     """By ids: the mailbox to take them out of. By UIDs: empty, or their mailbox."""
+    duplicate: _builtins.bool
+    """If the target already holds a message, add a duplicate of it with a new UID,
+    as IMAP MOVE requires (RFC 6851). The quota does not refuse it. Needs feature
+    level 4; nodes before 0.5.0 ignore this field.
+    """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     @_builtins.property
@@ -837,10 +843,11 @@ class MoveMessagesRequest(_message.Message):
         messages: _common_pb2.MessageSelector | None = ...,
         source_mailbox_id: _builtins.str = ...,
         target: _message_pb2.MailboxTarget | None = ...,
+        duplicate: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "target", b"target", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "messages", b"messages", "request_id", b"request_id", "source_mailbox_id", b"source_mailbox_id", "target", b"target", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "duplicate", b"duplicate", "messages", b"messages", "request_id", b"request_id", "source_mailbox_id", b"source_mailbox_id", "target", b"target", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -895,9 +902,15 @@ class CopyMessagesRequest(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
+    EXCEED_QUOTA_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     mode: Global___CopyMode.ValueType
+    exceed_quota: _builtins.bool
+    """DUPLICATE: allow the usage to reach twice the quota, so that a client that
+    deletes by copying to the trash can still delete from a full account. Ignored
+    below feature level 4.
+    """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     @_builtins.property
@@ -915,10 +928,11 @@ class CopyMessagesRequest(_message.Message):
         messages: _common_pb2.MessageSelector | None = ...,
         target: _message_pb2.MailboxTarget | None = ...,
         mode: Global___CopyMode.ValueType = ...,
+        exceed_quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "target", b"target", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "messages", b"messages", "mode", b"mode", "request_id", b"request_id", "target", b"target", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "exceed_quota", b"exceed_quota", "messages", b"messages", "mode", b"mode", "request_id", b"request_id", "target", b"target", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

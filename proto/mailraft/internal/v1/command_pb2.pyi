@@ -1014,9 +1014,12 @@ class MoveMessages(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
+    DUPLICATE_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     source: _builtins.int
     """By number: the mailbox to take them out of."""
+    duplicate: _builtins.bool
+    """A message that the target already holds arrives there as a duplicate with a new UID."""
     @_builtins.property
     def messages(self) -> Global___Selection: ...
     @_builtins.property
@@ -1031,10 +1034,11 @@ class MoveMessages(_message.Message):
         source: _builtins.int = ...,
         target: Global___Target | None = ...,
         if_in_state: Global___AccountState | None = ...,
+        duplicate: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state", "messages", b"messages", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "if_in_state", b"if_in_state", "messages", b"messages", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "duplicate", b"duplicate", "if_in_state", b"if_in_state", "messages", b"messages", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1049,9 +1053,15 @@ class CopyMessages(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     DUPLICATE_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
+    RECORD_ORIGINAL_FIELD_NUMBER: _builtins.int
+    EXCEED_QUOTA_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     duplicate: _builtins.bool
     """A new message each, of the same bytes; else one membership more."""
+    record_original: _builtins.bool
+    """Duplicates record their original (MessageRecord.original_message)."""
+    exceed_quota: _builtins.bool
+    """Duplicates may raise the usage to twice the quota."""
     @_builtins.property
     def messages(self) -> Global___Selection: ...
     @_builtins.property
@@ -1066,10 +1076,12 @@ class CopyMessages(_message.Message):
         target: Global___Target | None = ...,
         duplicate: _builtins.bool = ...,
         if_in_state: Global___AccountState | None = ...,
+        record_original: _builtins.bool = ...,
+        exceed_quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state", "messages", b"messages", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "duplicate", b"duplicate", "if_in_state", b"if_in_state", "messages", b"messages", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "duplicate", b"duplicate", "exceed_quota", b"exceed_quota", "if_in_state", b"if_in_state", "messages", b"messages", "record_original", b"record_original", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -803,6 +803,7 @@ class MessageRecord(_message.Message):
     DERIVED_FIELD_NUMBER: _builtins.int
     CIPHER_FIELD_NUMBER: _builtins.int
     THREAD_KEYS_FIELD_NUMBER: _builtins.int
+    ORIGINAL_MESSAGE_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     message: _builtins.int
     size_bytes: _builtins.int
@@ -817,6 +818,8 @@ class MessageRecord(_message.Message):
     """A serialized mailraft.v1.Derived."""
     cipher: _builtins.int
     """0: plain. Reserved for encryption at rest by account key."""
+    original_message: _builtins.int
+    """For a duplicate, the number of the message that was first stored with this content; otherwise 0."""
     @_builtins.property
     def body(self) -> Global___BodyPosition: ...
     @_builtins.property
@@ -847,10 +850,11 @@ class MessageRecord(_message.Message):
         derived: _builtins.bytes = ...,
         cipher: _builtins.int = ...,
         thread_keys: _abc.Iterable[_builtins.int] | None = ...,
+        original_message: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "cipher", b"cipher", "created_modseq", b"created_modseq", "derived", b"derived", "format", b"format", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "message", b"message", "modseq", b"modseq", "sha256", b"sha256", "size_bytes", b"size_bytes", "stored_bytes", b"stored_bytes", "thread", b"thread", "thread_keys", b"thread_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "cipher", b"cipher", "created_modseq", b"created_modseq", "derived", b"derived", "format", b"format", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "message", b"message", "modseq", b"modseq", "original_message", b"original_message", "sha256", b"sha256", "size_bytes", b"size_bytes", "stored_bytes", b"stored_bytes", "thread", b"thread", "thread_keys", b"thread_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
