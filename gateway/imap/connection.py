@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
@@ -16,6 +17,7 @@ from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import parser
 from mailraft.gateway.imap.grammar.output import Output
 from mailraft.gateway.imap.grammar.reader import CommandReader, LiteralRefusedError
+from mailraft.gateway.imap.limits import ConnectionLimit
 from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.mailbox.indexes import Indexes
 from mailraft.gateway.imap.mailbox.recent import Key, Recent
@@ -41,7 +43,7 @@ _SAY_SOMETHING_S = 120.0
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """By all connections of a server."""
+    """The state that all connections of a server share."""
 
     mail: AsyncClient
     logins: Logins
@@ -51,7 +53,12 @@ class Shared:
     recent: Recent
     indexes: Indexes
     handlers: dict[type, Handler]
-    keywords: WeakValueDictionary[Key, set[str]] = field(default_factory=WeakValueDictionary)
+    per_user: ConnectionLimit
+    per_address: ConnectionLimit
+    # The keywords in use in each selected mailbox, by incarnation and mailbox.
+    keywords: WeakValueDictionary[tuple[str, Key], set[str]] = field(
+        default_factory=WeakValueDictionary
+    )
 
 
 class Notifier(Protocol):
@@ -77,7 +84,7 @@ class Connection:
         self.updates = Updates(self.mail, self.out)
         self.notifier: Notifier | None = None
         self.changed = asyncio.Event()  # the account may have, once it is watched
-        self.account, self.failed_logins = "", 0
+        self.account, self.incarnation, self.failed_logins = "", "", 0
         self.selected: Selected | None = None
         self.enabled: set[str] = set()
         self.ended = False
@@ -86,6 +93,7 @@ class Connection:
         # What has to wait until the client has the answer: how both talk changes with it.
         self.afterwards: Callable[[], Awaitable[None]] | None = None
         self._errors = 0
+        self._resources = ExitStack()  # Released when the connection ends.
         self._login_until_s = time.monotonic() + self.settings.login_timeout_s
 
     @property
@@ -97,6 +105,25 @@ class Connection:
     def utf8(self) -> bool:
         """Names and texts as UTF-8, since the client said that it can read them."""
         return bool(self.enabled & {"IMAP4REV2", "UTF8=ACCEPT"})
+
+    @property
+    def address(self) -> str:
+        """The IP address of the client, or "local" for a UNIX-domain socket."""
+        peer = self.writer.get_extra_info("peername")
+        return str(peer[0]) if isinstance(peer, tuple) else "local"
+
+    def log_in(self, account_id: str, incarnation: str) -> None:
+        """Enter the authenticated state for one incarnation of an account.
+
+        Raises NoError if the user or the client address has too many connections.
+        """
+        shared = self.shared
+        with ExitStack() as acquired:
+            acquired.enter_context(shared.per_user.acquire((account_id, incarnation)))
+            acquired.enter_context(shared.per_address.acquire(self.address))
+            self._resources.enter_context(acquired.pop_all())
+        self.account, self.incarnation = account_id, incarnation
+        self.recent = shared.recent.for_incarnation(incarnation)
 
     def mailbox(self) -> Selected:
         """The open one. Raises BadError without."""
@@ -137,6 +164,7 @@ class Connection:
                 self.writer.write(b"* BYE The server stops\r\n")
             raise
         finally:
+            self._resources.close()
             self.shared.watching.remove(self.account, self.changed)
 
     async def telling_until(self, said: Awaitable[T], idling: bool) -> T:

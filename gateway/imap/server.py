@@ -9,6 +9,7 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.imap.commands import HANDLERS
 from mailraft.gateway.imap.commands.session import capabilities
 from mailraft.gateway.imap.connection import Connection, Shared
+from mailraft.gateway.imap.limits import ConnectionLimit
 from mailraft.gateway.imap.mailbox.indexes import Indexes
 from mailraft.gateway.imap.mailbox.recent import Recent
 from mailraft.gateway.imap.settings import ImapSettings
@@ -30,7 +31,16 @@ class ImapServer:
         metrics = metrics or GatewayMetrics()
         indexes = Indexes(settings.cache_bytes)
         self._shared = Shared(
-            mail, logins, settings, metrics, Watching(mail), Recent(), indexes, HANDLERS
+            mail,
+            logins,
+            settings,
+            metrics,
+            Watching(mail),
+            Recent(),
+            indexes,
+            HANDLERS,
+            ConnectionLimit(settings.connections_per_user_max, "connections of this user"),
+            ConnectionLimit(settings.connections_per_address_max, "connections from this address"),
         )
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

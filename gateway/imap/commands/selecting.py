@@ -32,7 +32,9 @@ async def _select(connection: Connection, command: c.Select) -> str:
     selected = Selected(account, mailbox, index, command.read_only)
     ranges, first_unseen = await opening.read(mail, selected, mailbox)
     selected.map = uids.UidMap(ranges)
-    selected.met_keywords = connection.shared.keywords.setdefault(selected.key, set())
+    selected.met_keywords = connection.shared.keywords.setdefault(
+        (connection.incarnation, selected.key), set()
+    )
     selected.meet(selected.keywords)
     selected.keywords |= selected.met_keywords
     connection.selected = selected

@@ -8,25 +8,35 @@ from typing import Final
 _REMEMBERED_MAX: Final = 100_000
 
 Key = tuple[str, str, int]
-"""Account, mailbox, and its UIDVALIDITY."""
+"""The account id, the mailbox id and the UIDVALIDITY of a mailbox."""
 
 
 class Recent:
-    """Up to which UID somebody at this gateway has the messages: those above are recent for the
-    next who opens the mailbox. That is a hint, which a restart forgets, and not worth a write to
-    the cluster. In a mailbox that nobody opened here nothing is recent.
+    """Remembers the first UID of each mailbox that no session of this gateway has seen.
+
+    Messages from that UID on are recent for the next session that selects the mailbox. The flag is
+    only a hint and is not worth a write to the cluster, so a restart resets it. No message is
+    recent in a mailbox that was never selected on this gateway.
     """
 
     def __init__(self) -> None:
-        self._next: OrderedDict[Key, int] = OrderedDict()
+        self._incarnation = ""
+        self._next: OrderedDict[tuple[str, Key], int] = OrderedDict()
+
+    def for_incarnation(self, incarnation: str) -> Recent:
+        """Return a view of the same table that is restricted to one incarnation of an account."""
+        view = Recent()
+        view._incarnation, view._next = incarnation, self._next
+        return view
 
     def first(self, key: Key, uid_next: int) -> int:
-        """The first UID that nobody has. uid_next: where nothing is known."""
-        return self._next.get(key, uid_next)
+        """Return the first UID that no session has seen, or uid_next for an unknown mailbox."""
+        return self._next.get((self._incarnation, key), uid_next)
 
     def claim(self, key: Key, uid_next: int) -> None:
-        """Somebody has all below from now on."""
-        self._next[key] = max(self._next.get(key, 0), uid_next)
-        self._next.move_to_end(key)
+        """Record that a session has seen all UIDs below uid_next."""
+        entry = self._incarnation, key
+        self._next[entry] = max(self._next.get(entry, 0), uid_next)
+        self._next.move_to_end(entry)
         if len(self._next) > _REMEMBERED_MAX:
             self._next.popitem(last=False)
