@@ -13,6 +13,7 @@ client's own. Accounts, mailboxes and messages are the messages of mailraft.v1.
 from mailraft.client.aio.client import AsyncClient
 from mailraft.client.failures import IntegrityError, LevelNotMetError
 from mailraft.client.ids import id_of_mail
+from mailraft.client.incarnations import incarnation_of
 from mailraft.client.options import (
     Ack,
     Consistency,
@@ -67,4 +68,5 @@ __all__ = [
     "WriteArgs",
     "errors",
     "id_of_mail",
+    "incarnation_of",
 ]

@@ -34,6 +34,10 @@ KEPT_UIDS = 3
 SMALL_STEPS = 3
 # Duplicates of messages share an EMAILID, may exceed the quota, and can result from a move.
 IMAP_COPIES = 4
+# A command can be conditional on the incarnation of its account.
+INCARNATIONS = 4
+# Password hashes in further schemes, and rehashing of weak ones at login.
+PASSWORD_SCHEMES = 4
 # The version that each came with.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"})
 
@@ -64,6 +68,9 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.CopyMessages.record_original": IMAP_COPIES,
         "mailraft.internal.v1.CopyMessages.exceed_quota": IMAP_COPIES,
         "mailraft.internal.v1.MessageRecord.original_message": IMAP_COPIES,
+        "mailraft.internal.v1.Command.incarnation": INCARNATIONS,
+        "mailraft.internal.v1.DeliverRecipient.incarnation": INCARNATIONS,
+        "mailraft.internal.v1.SetPassword.if_hash": PASSWORD_SCHEMES,
     }
 )
 # What is new and needs no level: why.

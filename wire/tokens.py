@@ -26,6 +26,7 @@ from mailraft.wire.varints import UINT64_MAX, varint, varints
 TOKEN_MAX_CHARS = 1_024
 _VERSION = "1"
 _ETAG = "E"
+_INCARNATION = "I"
 _CHECK = struct.Struct(">H")
 _PAGE = struct.Struct(">IQ")
 _URL_SAFE = bytes.maketrans(b"+/", b"-_")
@@ -91,6 +92,19 @@ def etag(state: State) -> str:
 def decode_etag(text: str) -> State:
     """Raises ValueError for what etag did not make."""
     return decode_state(text.removeprefix(_ETAG))
+
+
+def encode_incarnation(restore_epoch: int, creation_index: int) -> str:
+    """Returns the opaque form of State.incarnation."""
+    return _INCARNATION + encode_state(State(restore_epoch, creation_index, 0))
+
+
+@functools.lru_cache(maxsize=4096)  # a connection sends the same one with every call
+def decode_incarnation(text: str) -> tuple[int, int]:
+    """Raises ValueError for a string that encode_incarnation did not return."""
+    if not text.startswith(_INCARNATION):
+        raise ValueError(f"not an incarnation: {text!r}")
+    return decode_state(text.removeprefix(_INCARNATION)).incarnation
 
 
 # ---- ids ----------------------------------------------------------------------------------------

@@ -10,11 +10,12 @@ from mailraft.client.aio.transport import Transport
 from mailraft.client.content import Packing
 from mailraft.client.failures import LevelNotMetError, of_call
 from mailraft.client.ids import following_id
-from mailraft.client.options import ReadArgs, WriteArgs
+from mailraft.client.incarnations import Guard
+from mailraft.client.options import Consistency, ReadArgs, WriteArgs
 from mailraft.client.session import Session
 from mailraft.client.settings import Settings
-from mailraft.v1 import common_pb2, mailbox_pb2
-from mailraft.wire import errors
+from mailraft.v1 import account_pb2, common_pb2, mailbox_pb2
+from mailraft.wire import errors, feature_levels
 
 _packing = functools.cache(Packing)
 
@@ -25,15 +26,42 @@ class Base:
     def __init__(self, settings: Settings, session: Session, compress: bool) -> None:
         self._settings, self._session, self._compress = settings, session, compress
         self._transport = Transport(settings)
+        self._guard: Guard | None = None  # set in a view that for_incarnation() returns
+
+    def _guard_of(self, account_id: str) -> Guard | None:
+        guard = self._guard
+        return guard if guard is not None and guard.account_id == account_id else None
 
     def _deadline_s(self, args: ReadArgs | WriteArgs) -> float:
         return args.get("deadline_s", self._settings.deadline_s)
 
-    def _read_options(self, account_id: str, args: ReadArgs) -> common_pb2.ReadOptions:
-        return calls.read_options(account_id, self._session, args, self._settings.reads)
+    def _read_options(
+        self, account_id: str, args: ReadArgs, into: common_pb2.ReadOptions | None = None
+    ) -> common_pb2.ReadOptions:
+        options = calls.read_options(account_id, self._session, args, self._settings.reads, into)
+        if guard := self._guard_of(account_id):
+            guard.apply(options, explicit_min_state=bool(args.get("min_state")))
+        return options
 
-    def _write_options(self, args: WriteArgs) -> common_pb2.WriteOptions:
-        return calls.write_options(args, self._settings.writes)
+    def _write_options(self, args: WriteArgs, account_id: str = "") -> common_pb2.WriteOptions:
+        options = calls.write_options(args, self._settings.writes)
+        if guard := self._guard_of(account_id):
+            shared, options = options, common_pb2.WriteOptions(incarnation=guard.incarnation)
+            options.MergeFrom(shared)
+        return options
+
+    async def _check_before_write(self, account_id: str, args: WriteArgs) -> None:
+        """Checks the incarnation with a read while the leader may be a node before 0.5.0, which
+        would ignore the precondition of the write.
+        """
+        if self._guard_of(account_id) and (
+            self._transport.feature_level < feature_levels.INCARNATIONS
+        ):
+            read: ReadArgs = {
+                "consistency": Consistency.LINEARIZABLE,
+                "deadline_s": self._deadline_s(args),
+            }
+            await self._read(account_pb2.GetAccountRequest(account_id=account_id), read)
 
     def _packing(self) -> Packing:
         return _packing(self._compress, self._transport.dictionary)
@@ -55,13 +83,13 @@ class Base:
         return await self._transport.unary(request, self._settings.deadline_s)
 
     async def _read(self, request: Any, args: ReadArgs) -> Any:
-        options = request.read_options
-        calls.read_options(request.account_id, self._session, args, self._settings.reads, options)
+        options = self._read_options(request.account_id, args, request.read_options)
         return await self._call(request, options.min_state, args)
 
     async def _write(self, request: Any, args: WriteArgs) -> Any:
         request.request_id = calls.request_id(args)
-        request.write_options.CopyFrom(self._write_options(args))
+        request.write_options.CopyFrom(self._write_options(args, request.account_id))
+        await self._check_before_write(request.account_id, args)
         # A leader has every state that a reply ever had.
         return await self._call(request, self._session.state_of(request.account_id), args)
 
@@ -69,12 +97,17 @@ class Base:
         """The reply; what it or its error shows of the account is noted in the session. since: as
         noting.failed has it.
         """
+        guard = self._guard_of(request.account_id)
         try:
             reply = await self._transport.unary(request, self._deadline_s(args))
         except errors.MailraftError as error:
+            if guard is not None:  # the error says nothing about any other incarnation
+                since = guard.first_state
             noting.failed(self._session, request.account_id, since, error)
             raise of_call(error, getattr(request, "request_id", b"")) from None
         self._session.observe(request.account_id, reply.state)
+        if guard is not None:
+            guard.check(reply.state)
         return reply
 
     async def _write_all(self, request: Any, args: WriteArgs) -> Any:
@@ -87,10 +120,11 @@ class Base:
         first, whole, unmet = calls.request_id(args), None, False
         for number in range(calls.COMMANDS_MAX):
             request.request_id = following_id(first, number)
-            request.write_options.CopyFrom(self._write_options(args))
+            request.write_options.CopyFrom(self._write_options(args, request.account_id))
             if number:
                 request.write_options.if_in_state = ""  # it was, when the first was done
             try:
+                await self._check_before_write(request.account_id, args)
                 since = self._session.state_of(request.account_id)
                 reply = await self._call(request, since, args)
             except errors.MailraftError as error:

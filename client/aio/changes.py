@@ -99,7 +99,8 @@ class Changes(Base):
             try:
                 stream = self._transport.watch(watching)
                 async with aclosing(stream) as responses:
-                    async for response in responses:
+                    async for event in responses:
+                        response = event if self._guard is None else self._guard.filter(event)
                         since = watching.accounts.get(response.account_id, "")
                         if watching.take(response):
                             noting.watched(self._session, since, response)

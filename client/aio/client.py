@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from datetime import datetime
 from typing import Self, Unpack
@@ -12,6 +13,7 @@ from mailraft.client.aio.changes import Changes
 from mailraft.client.aio.logins import Logins
 from mailraft.client.aio.mutations import Mutations
 from mailraft.client.calls import Mailbox
+from mailraft.client.incarnations import Guard, with_incarnation
 from mailraft.client.options import (
     ListArgs,
     MailboxRole,
@@ -41,7 +43,7 @@ from mailraft.v1 import (
     message_pb2,
     message_service_pb2,
 )
-from mailraft.wire import limits
+from mailraft.wire import limits, tokens
 
 
 @checks_options
@@ -106,7 +108,23 @@ class AsyncClient(Bodies, Changes, Logins, Mutations):
 
     async def close(self) -> None:
         """Ends every call that runs, and every connection. A second time it does nothing."""
-        await self._transport.close()
+        if self._guard is None:  # a view does not own the connections
+            await self._transport.close()
+
+    def for_incarnation(self, account_id: str, incarnation: str) -> Self:
+        """Returns a view of this client that is bound to one incarnation of an account.
+
+        Once that account is deleted, every call of the view about `account_id` raises
+        AccountNotFoundError, even if a new account has the same id. Calls about other accounts are
+        not affected. The view shares the connections and the session; closing it does nothing.
+
+        incarnation: Account.incarnation, or incarnation_of(state). Raises ValueError for any other
+        string.
+        """
+        tokens.decode_incarnation(incarnation)
+        view = copy.copy(self)
+        view._guard = Guard(account_id, incarnation)
+        return view
 
     @property
     def session(self) -> Session:
@@ -133,13 +151,13 @@ class AsyncClient(Bodies, Changes, Logins, Mutations):
         account = calls.account(max_bytes, max_messages, attributes, undelete_window_ms)
         request = account_pb2.CreateAccountRequest(account_id=account_id, account=account)
         reply: account_pb2.CreateAccountResponse = await self._write(request, args)
-        return calls.met(reply.served, reply.account)
+        return calls.met(reply.served, with_incarnation(reply.account))
 
     async def get_account(self, account_id: str, **args: Unpack[ReadArgs]) -> account_pb2.Account:
         """The account with its quota and what is used of it. Raises AccountNotFoundError."""
         request = account_pb2.GetAccountRequest(account_id=account_id)
         reply: account_pb2.GetAccountResponse = await self._read(request, args)
-        return reply.account
+        return with_incarnation(reply.account)
 
     async def list_accounts(
         self, *, shards: Sequence[int] = (), page_size: int = 0, **args: Unpack[ReadArgs]
@@ -162,7 +180,7 @@ class AsyncClient(Bodies, Changes, Logins, Mutations):
             )
             for account in reply.accounts:
                 noting.listed(self._session, account)
-                yield account
+                yield with_incarnation(account)
             page_token = reply.next_page_token
             if not page_token:
                 return
@@ -189,7 +207,7 @@ class AsyncClient(Bodies, Changes, Logins, Mutations):
             update_mask=calls.account_mask(*values),
         )
         reply: account_pb2.UpdateAccountResponse = await self._write(request, args)
-        return calls.met(reply.served, reply.account)
+        return calls.met(reply.served, with_incarnation(reply.account))
 
     # --- mailboxes
 
@@ -319,6 +337,8 @@ class AsyncClient(Bodies, Changes, Logins, Mutations):
         args: WriteArgs,
     ) -> Receipt:
         delivery = calls.delivery(raw, to, keywords, internal_time, args, self._packing())
+        if self._guard is not None:
+            await self._guard_recipient(self._guard, delivery, args)
         result = await self._transport.deliver(
             delivery, self._write_options(args), self._deadline_s(args)
         )
@@ -326,6 +346,15 @@ class AsyncClient(Bodies, Changes, Logins, Mutations):
         for each in receipt.recipients:
             self._session.observe(each.account_id, each.state)
         return receipt
+
+    async def _guard_recipient(
+        self, guard: Guard, delivery: delivery_pb2.Delivery, args: WriteArgs
+    ) -> None:
+        for each in delivery.recipients:
+            if each.account_id == guard.account_id:
+                each.incarnation = guard.incarnation
+                if len(delivery.recipients) == 1:  # an error must not affect other recipients
+                    await self._check_before_write(guard.account_id, args)
 
     async def append(
         self,

@@ -282,6 +282,8 @@ class Mutations(Base):
             ),
             request_id=request_id,
         )
+        if guard := self._guard_of(account_id):
+            request.read_options.incarnation = guard.incarnation
         reply: message_service_pb2.WaitCommittedResponse
         reply = await self._transport.unary(request, deadline_s)
         self._session.observe(account_id, reply.state)

@@ -21,7 +21,7 @@ from mailraft.router.interrupt import Interrupt
 from mailraft.router.routing.methods import method_of
 from mailraft.router.watch import Watches
 from mailraft.v1 import blob_pb2, change_pb2, common_pb2, delivery_pb2
-from mailraft.wire import bodies, errors, tracing
+from mailraft.wire import bodies, errors, feature_levels, tracing
 from mailraft.wire.greeting import WrongServerError, greet_all
 
 CONNECT_PAUSE_S = 0.1
@@ -49,6 +49,13 @@ class Transport:
         if self._dispatcher is None:
             return bodies.NO_DICTIONARY
         return self._dispatcher.table.topology.dictionary
+
+    @property
+    def feature_level(self) -> int:
+        """The cluster's feature level; the first one while the cluster map is not known."""
+        if self._dispatcher is None:
+            return feature_levels.FIRST
+        return self._dispatcher.table.topology.feature_level
 
     async def unary(self, request: Any, deadline_s: float) -> Any:
         """The reply to a request, after as many tries as it takes and the deadline allows."""

@@ -102,7 +102,8 @@ class Changes(Base):
             try:
                 stream = self._transport.watch(watching)
                 with closing(stream) as responses:
-                    for response in responses:
+                    for event in responses:
+                        response = event if self._guard is None else self._guard.filter(event)
                         since = watching.accounts.get(response.account_id, "")
                         if watching.take(response):
                             noting.watched(self._session, since, response)

@@ -29,7 +29,7 @@ from mailraft.router.routing.methods import METHODS, Method
 from mailraft.router.routing.stand_in import stand_in_map
 from mailraft.router.routing.table import WrongClusterError
 from mailraft.v1 import cluster_pb2
-from mailraft.wire import bodies, credentials, errors, tracing
+from mailraft.wire import bodies, credentials, errors, feature_levels, tracing
 from mailraft.wire.greeting import greet_all
 from mailraft.wire.metadata import EPOCH_KEY
 
@@ -70,6 +70,13 @@ class Nodes:
         if self._balancer is None:
             return bodies.NO_DICTIONARY
         return self._balancer.table.topology.dictionary
+
+    @property
+    def feature_level(self) -> int:
+        """The cluster's feature level; the first one while the cluster map is not known."""
+        if self._balancer is None:
+            return feature_levels.FIRST
+        return self._balancer.table.topology.feature_level
 
     def run(self, call: Call, send: Callable[[Ask], Answer]) -> Answer:
         """The answer to a call, after as many tries as it takes. `send` is one try."""

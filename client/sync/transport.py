@@ -52,6 +52,11 @@ class Transport:
         """What all servers can open; none before the first call."""
         return self._nodes.dictionary
 
+    @property
+    def feature_level(self) -> int:
+        """The cluster's feature level; the first one while the cluster map is not known."""
+        return self._nodes.feature_level
+
     def unary(self, request: Any, deadline_s: float) -> Any:
         """The reply to a request, after as many tries as it takes and the deadline allows."""
         method, end_s = method_of(request), time.monotonic() + deadline_s

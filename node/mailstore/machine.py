@@ -8,7 +8,13 @@ from typing import Any
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.interfaces import Applied, Entry, EntryKind, Proposal, View
 from mailraft.node.mailstore import native_run, rules, shard_clock
-from mailraft.node.mailstore.accounts import account_delete, accounts, logins, mailbox_change
+from mailraft.node.mailstore.accounts import (
+    account_delete,
+    accounts,
+    incarnations,
+    logins,
+    mailbox_change,
+)
 from mailraft.node.mailstore.errors import Refused, UnknownFormatError
 from mailraft.node.mailstore.messages import (
     blobs,
@@ -112,6 +118,11 @@ def _handle(context: Context, command: command_pb2.Command) -> command_pb2.Reply
             f"entry {context.entry_index}: a command that this version does not know"
         )
     shard_clock.check_request_id(command.request_id, context.now_ms)
+    if command.HasField("incarnation") and not incarnations.is_repeated_deletion(
+        context.txn, command
+    ):
+        account_id = getattr(getattr(command, action), "account_id", "")
+        incarnations.check(context.txn, account_id, command.incarnation)
     match action:
         case "deliver":
             return delivery.deliver(context, command)
@@ -136,7 +147,11 @@ def _once(context: Context, command: command_pb2.Command, action: str) -> comman
     outcome, run = _OF_ONE_ACCOUNT[action]
     asked = getattr(command, action)
     account = rules.account_key(asked.account_id)
-    known = shard_clock.recall(context.txn, command.request_id, account, command.fingerprint)
+    request_id, fingerprint = command.request_id, command.fingerprint
+    if action in _OF_THE_NAME:
+        known = shard_clock.recall(context.txn, request_id, account, fingerprint)
+    else:
+        known = incarnations.recall(context.txn, request_id, asked.account_id, fingerprint)
     if known is not None:
         reply = command_pb2.Reply.FromString(known.reply)
         if reply.WhichOneof("outcome") != outcome:
@@ -169,6 +184,8 @@ _OF_ONE_ACCOUNT: dict[str, tuple[str, _Run]] = {
     "set_password": ("login", logins.set_password),
     "set_alias": ("login", logins.set_alias),
 }
+# These are remembered across incarnations: a late retry must not delete the account's successor.
+_OF_THE_NAME = frozenset({"create_account", "delete_account", "set_alias"})
 # Commands that may be run again: what they do is remembered in rows of its own.
 _REPEATABLE: dict[str, _Run] = {
     "do_chore": do_chore.do,

@@ -58,20 +58,29 @@ def recall(
     Raises REQUEST_ID_REUSED for other content, OVERLOADED when the memory is full: nothing is
     ever forgotten before its time to make room.
     """
+    record = lookup(txn, request_id, account)
+    if record is None:
+        check_capacity(txn, request_id)
+    elif record.fingerprint != fingerprint:
+        raise request_id_reused()
+    return record
+
+
+def lookup(view: View, request_id: bytes, account: bytes) -> record_pb2.RequestRecord | None:
+    """Returns the stored record of a request, if there is one."""
     if not request_id:
         return None
-    stored = txn.get(keys.request(_bucket_of(request_id), request_id, account))
-    if stored is not None:
-        record = record_pb2.RequestRecord.FromString(stored)
-        if record.fingerprint != fingerprint:
-            raise request_id_reused()
-        return record
-    clock = txn.read(keys.SHARD_CLOCK, record_pb2.ClockRecord)
+    stored = view.get(keys.request(_bucket_of(request_id), request_id, account))
+    return None if stored is None else record_pb2.RequestRecord.FromString(stored)
+
+
+def check_capacity(txn: Transaction, request_id: bytes) -> None:
+    """Raises OVERLOADED if a new request cannot be remembered."""
+    clock = txn.read(keys.SHARD_CLOCK, record_pb2.ClockRecord) if request_id else None
     if clock is not None and clock.request_count >= rules.REQUESTS_PER_SHARD_MAX:
         raise Refused(
             error_pb2.ERROR_REASON_OVERLOADED, "the shard remembers as many requests as it may"
         )
-    return None
 
 
 def remembered(view: View, request_id: bytes, account: bytes) -> record_pb2.RequestRecord | None:
@@ -81,8 +90,7 @@ def remembered(view: View, request_id: bytes, account: bytes) -> record_pb2.Requ
     stored = view.get(keys.SHARD_CLOCK)
     clock = record_pb2.ClockRecord.FromString(stored or b"")
     check_request_id(request_id, clock.clock_ms)
-    record = view.get(keys.request(_bucket_of(request_id), request_id, account))
-    return None if record is None else record_pb2.RequestRecord.FromString(record)
+    return lookup(view, request_id, account)
 
 
 def remember(txn: Transaction, request_id: bytes, account: bytes, record: bytes) -> None:

@@ -71,5 +71,7 @@ def repeats(command: object, first: object) -> bool:
         return False
     if (command.request_id, command.fingerprint) != (first.request_id, first.fingerprint):
         return False
+    if command.incarnation != first.incarnation:
+        return False
     one, other = getattr(command, action), getattr(first, action)
     return all(getattr(one, name, None) == getattr(other, name, None) for name in _CONDITIONS)

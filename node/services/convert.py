@@ -70,6 +70,7 @@ def account(account_id: str, record: record_pb2.AccountRecord) -> account_pb2.Ac
         highest_modseq=record.modseq,
         mailboxes=record.mailbox_count,
         undelete_window_ms=record.undelete_window_ms,
+        incarnation=tokens.encode_incarnation(record.restore_epoch, record.creation_index),
     )
     if record.quota_bytes or record.quota_messages:
         shown.quota.max_bytes = record.quota_bytes

@@ -13,8 +13,9 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from mailraft.internal.v1 import record_pb2
+from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.interfaces import GroupId, View
+from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica import quorum_reads
@@ -102,10 +103,38 @@ async def read(account_id: str, options: common_pb2.ReadOptions, call: Call) -> 
         state = convert.state_token(account)
     except Refused:
         account, state = None, ""
+    expected = validate.incarnation(options.incarnation) if options.incarnation else None
+    if expected is not None and (account is None or not incarnations.matches(account, expected)):
+        point, account = await _with_incarnation(replica, account_id, expected, point, call), None
     if account is None or (min_state and min_state != state):
-        point, account = await _caught_up(replica, account_id, level, wanted, point, call)
+        try:
+            point, account = await _caught_up(replica, account_id, level, wanted, point, call)
+        finally:
+            # The account may have been replaced while the read waited. Then that is the error.
+            if expected is not None:
+                incarnations.check(replica.view, account_id, expected)
         state = convert.state_token(account)
     return Reading(replica, point.view, state, served_read(replica, point, call), account)
+
+
+async def _with_incarnation(
+    replica: Replica,
+    account_id: str,
+    expected: command_pb2.Incarnation,
+    point: ReadPoint,
+    call: Call,
+) -> ReadPoint:
+    """Returns a read point that has the expected incarnation, or raises ACCOUNT_NOT_FOUND.
+
+    A replica that lags may not have the incarnation yet, so it asks a quorum before it denies it.
+    """
+    if point.consistency_met != common_pb2.CONSISTENCY_LINEARIZABLE:
+        certain = await replica.read(
+            common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s
+        )
+        point = replace(certain, consistency_met=point.consistency_met)
+    incarnations.check(point.view, account_id, expected)
+    return point
 
 
 async def _caught_up(

@@ -146,6 +146,15 @@ def state(asked: str, field: str) -> tokens.State:
         raise bad(field, "is not a state") from None
 
 
+def incarnation(asked: str) -> command_pb2.Incarnation:
+    """Parses an Account.incarnation that a caller has given as a precondition."""
+    try:
+        restore_epoch, creation_index = tokens.decode_incarnation(asked)
+        return command_pb2.Incarnation(restore_epoch=restore_epoch, creation_index=creation_index)
+    except ValueError:
+        raise bad("incarnation", "is not the incarnation of an account") from None
+
+
 # ---- ids: one that is not of this store names nothing --------------------------------------------
 
 

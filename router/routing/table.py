@@ -53,6 +53,7 @@ class Topology:
         self.cluster_id = cluster_map.cluster_id
         self.epoch = cluster_map.epoch
         self.policy = cluster_map.policy
+        self.feature_level = cluster_map.feature_level
         self.dictionary = bodies.dictionary_at(cluster_map.feature_level)  # that all can open
         self.nodes: Mapping[int, cluster_pb2.Node] = {node.id: node for node in cluster_map.nodes}
         self.shards: Mapping[int, cluster_pb2.Shard] = {

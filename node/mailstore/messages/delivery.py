@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.mailstore import rules, shard_clock
+from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.accounts.account_change import (
     AccountChange,
     open_account,
@@ -57,7 +58,9 @@ def _deliver_one(
     prefix = prefix_of(account_id)
     name = account_id.encode()
     fingerprint = recipient.fingerprint or command.fingerprint
-    known = shard_clock.recall(context.txn, request_id, name, fingerprint)
+    if recipient.HasField("incarnation"):
+        incarnations.check(context.txn, account_id, recipient.incarnation)
+    known = incarnations.recall(context.txn, request_id, account_id, fingerprint)
     if known is not None:
         if not known.recipient_reply:
             raise shard_clock.request_id_reused()

@@ -155,6 +155,8 @@ def _check_form(
     write_levels.check(options)
     if options.if_in_state:
         raise validate.bad("write_options.if_in_state", "must be empty: it is of one account")
+    if options.incarnation:
+        raise validate.bad("write_options.incarnation", "must be empty: set it for each recipient")
     if not 1 <= len(recipients) <= limits.DELIVERIES_PER_CALL_MAX:
         raise validate.bad("deliveries", f"1 to {limits.DELIVERIES_PER_CALL_MAX}")
     check_counts(recipients)

@@ -55,7 +55,8 @@ async def UndeleteMessages(
         await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s)
     await clearing.finish(replica, request.account_id, call, asked.messages)
     if request.validate_only:
-        at = await read_levels.read(request.account_id, common_pb2.ReadOptions(), call)
+        options = common_pb2.ReadOptions(incarnation=request.write_options.incarnation)
+        at = await read_levels.read(request.account_id, options, call)
         action = await _named(replica, asked, call)
         now_ms = call.node.wall_ms()
         outcome = undelete.preview(replica.view, request.account_id, now_ms, action)

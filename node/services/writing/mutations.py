@@ -11,11 +11,13 @@ from typing import Any, NamedTuple, Protocol
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.interfaces import Proposal
+from mailraft.node.replica.commands import accounts_of
 from mailraft.node.replica.proposals import Committed
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
 from mailraft.node.services.accounts import clearing
 from mailraft.node.services.base import Accepted, Call
+from mailraft.node.services.writing import incarnations
 from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire import errors
 
@@ -104,6 +106,9 @@ async def write(
     Accepted.
     """
     level = write_levels.level_of(options, call)
+    if options.incarnation:
+        [account_id] = accounts_of(command)
+        await incarnations.require(command, account_id, options.incarnation, replica, call)
     [done] = await write_all(replica, [Proposal(command, tuple(packed))], level, call)
     if isinstance(done, Done):
         return done
@@ -118,7 +123,7 @@ async def write_all(
     Raises what holds for all of them, and returns what each was refused with.
     """
     level.check(replica)
-    if level.accepted and not _tells_what_remains(_command(proposals[0])):
+    if level.accepted and not _needs_reply(replica, _command(proposals[0])):
         [only] = proposals
         await _accept(replica, only, call)
         raise Accepted(write_levels.served_accepted(replica, call))
@@ -156,6 +161,7 @@ async def _propose_all(
     commands = [*map(_command, proposals)]
     _admit(replica, commands, call)
     outcomes = await replica.propose_all(proposals, deadline_s=call.deadline_s)
+    await _replace_inherited_ids(replica, proposals, outcomes, call)
     refused = {
         place: found
         for place, outcome in enumerate(outcomes)
@@ -172,10 +178,29 @@ async def _propose_all(
         later = await replica.propose_all(again, deadline_s=call.deadline_s)
         for place, outcome in zip(places, later, strict=True):
             outcomes[place] = outcome
+        await _replace_inherited_ids(replica, proposals, outcomes, call)
     for command, outcome in zip(commands, outcomes, strict=True):
         if isinstance(outcome, errors.CommitUnknownError):
             outcome.detail = _unknown(replica, command)
     return outcomes
+
+
+async def _replace_inherited_ids(
+    replica: Replica,
+    proposals: Sequence[Proposal],
+    outcomes: list[Committed | errors.MailraftError],
+    call: Call,
+) -> None:
+    """Repeats commands whose request id a deleted account had used, and updates their outcomes."""
+    retries = {
+        place: incarnations.propose_again(replica, proposal, outcome, call)
+        for place, (proposal, outcome) in enumerate(zip(proposals, outcomes, strict=True))
+        if isinstance(outcome, Committed)
+        and incarnations.was_refused(_command(proposal), outcome.reply)
+    }
+    if retries:
+        for place, later in zip(retries, await asyncio.gather(*retries.values()), strict=True):
+            outcomes[place] = later
 
 
 async def _accept(replica: Replica, proposal: Proposal, call: Call) -> None:
@@ -206,6 +231,11 @@ def _admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Call
         call.node.settle(command)
     if replica.leadership.leading:  # else the error names the leader
         call.node.admit(replica, commands[0])
+
+
+def _needs_reply(replica: Replica, command: command_pb2.Command) -> bool:
+    """Returns whether the command must be served at QUORUM although ACCEPTED was asked for."""
+    return _tells_what_remains(command) or incarnations.needs_replacement_id(replica.view, command)
 
 
 def _tells_what_remains(command: command_pb2.Command) -> bool:

@@ -13,7 +13,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services import validate
 from mailraft.node.services.base import Call
 from mailraft.node.services.reading import blob_source
-from mailraft.node.services.writing import mutations
+from mailraft.node.services.writing import incarnations, mutations
 from mailraft.node.services.writing.content import Budget, Prepared, prepare
 from mailraft.node.services.writing.results import refuse
 from mailraft.v1 import delivery_pb2 as pb
@@ -56,13 +56,19 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
             keywords = validate.keywords(asked.keywords, "keywords")
             replica = mutations.leader(account_id, call)
             blob = validate.blob_id(asked.blob_id) if asked.blob_id else None
+            recipient = command_pb2.DeliverRecipient()
+            if asked.incarnation:
+                await incarnations.require(recipient, account_id, asked.incarnation, replica, call)
         except errors.MailraftError as error:
             refuse([result], error)
             continue
+        recipient.account_id = account_id
+        if targets:
+            recipient.targets.extend(targets)
+        if keywords:
+            recipient.keywords.extend(keywords)
         if blob is not None:
-            append = command_pb2.Append(account_id=account_id)
-            append.items.add(targets=targets, keywords=keywords, internal_time_ms=time_ms)
-            command = command_pb2.Command(request_id=delivery.request_id, append=append)
+            command = _append_command(delivery, recipient)
             parts.append(Part(replica, delivery, command, blob=blob, results=[result]))
             continue
         if content is None:
@@ -81,14 +87,23 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
             deliver.internal_time_ms = time_ms
             part = by_shard[replica.group] = Part(replica, delivery, command, (content.packed,))
             parts.append(part)
-        recipient = part.command.deliver.recipients.add()
-        recipient.account_id, recipient.fingerprint = account_id, fingerprint
-        if targets:
-            recipient.targets.extend(targets)
-        if keywords:
-            recipient.keywords.extend(keywords)
+        recipient.fingerprint = fingerprint
+        part.command.deliver.recipients.append(recipient)
         part.results.append(result)
     return parts
+
+
+def _append_command(
+    delivery: pb.Delivery, recipient: command_pb2.DeliverRecipient
+) -> command_pb2.Command:
+    """Returns the command for a recipient that names a blob; name_blob() completes it."""
+    command = command_pb2.Command(request_id=delivery.request_id)
+    command.append.account_id = recipient.account_id
+    item = command.append.items.add(targets=recipient.targets, keywords=recipient.keywords)
+    item.internal_time_ms = delivery.internal_time_ms
+    if recipient.HasField("incarnation"):
+        command.incarnation.CopyFrom(recipient.incarnation)
+    return command
 
 
 def split(part: Part) -> list[Part]:

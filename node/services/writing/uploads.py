@@ -19,7 +19,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
 from mailraft.node.services.base import Call
 from mailraft.node.services.reading import blob_source
-from mailraft.node.services.writing import mutations
+from mailraft.node.services.writing import incarnations, mutations
 from mailraft.v1 import blob_pb2 as pb
 from mailraft.v1 import error_pb2
 from mailraft.wire import bodies, errors, limits, tokens
@@ -144,8 +144,11 @@ class _Upload:
     async def _propose(
         self, command: command_pb2.Command, *packed: bytes
     ) -> tuple[Committed, command_pb2.UploadOutcome]:
-        command.request_id = self._header.request_id
-        committed = await mutations.propose(self._replica, command, self._call(), packed)
+        header, call = self._header, self._call()
+        command.request_id = header.request_id
+        incarnation = header.write_options.incarnation
+        await incarnations.require(command, header.account_id, incarnation, self._replica, call)
+        committed = await mutations.propose(self._replica, command, call, packed)
         return committed, mutations.reply_of(committed).upload
 
     def _call(self) -> Call:

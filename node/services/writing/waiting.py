@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.mailstore import rules, shard_clock
+from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.services import convert, read_levels, validate
@@ -33,8 +33,10 @@ async def WaitCommitted(request: pb.WaitCommittedRequest, call: Call) -> pb.Wait
         error.detail = error_pb2.CommitUnknown(shard=replica.group, request_id=request.request_id)
         raise
     point = await replica.read(common_pb2.CONSISTENCY_LOCAL, deadline_s=call.deadline_s)
-    account = rules.account_key(request.account_id)
-    known = shard_clock.remembered(point.view, request.request_id, account)
+    if request.read_options.incarnation:
+        expected = validate.incarnation(request.read_options.incarnation)
+        incarnations.check(point.view, request.account_id, expected)
+    known = incarnations.remembered(point.view, request.request_id, request.account_id)
     response = pb.WaitCommittedResponse(
         served=read_levels.served_read(replica, point, call),
         outcome=pb.WAIT_OUTCOME_COMMITTED if known is not None else pb.WAIT_OUTCOME_LOST,

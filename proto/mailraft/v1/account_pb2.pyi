@@ -57,6 +57,7 @@ class Account(_message.Message):
     HIGHEST_MODSEQ_FIELD_NUMBER: _builtins.int
     MAILBOXES_FIELD_NUMBER: _builtins.int
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     """Chosen by the caller at creation, immutable. See common.proto."""
     etag: _builtins.str
@@ -70,6 +71,10 @@ class Account(_message.Message):
     undelete_window_ms: _builtins.int
     """How long expunged messages can be undeleted, for mailboxes that do not say
     it themselves. 0: the cluster's default.
+    """
+    incarnation: _builtins.str
+    """Output only. Opaque; tells this account apart from every earlier and later
+    one with the same account_id. See ReadOptions.incarnation.
     """
     @_builtins.property
     def quota(self) -> Global___Quota:
@@ -101,10 +106,11 @@ class Account(_message.Message):
         highest_modseq: _builtins.int = ...,
         mailboxes: _builtins.int = ...,
         undelete_window_ms: _builtins.int = ...,
+        incarnation: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "created_time_ms", b"created_time_ms", "etag", b"etag", "highest_modseq", b"highest_modseq", "mailboxes", b"mailboxes", "quota", b"quota", "undelete_window_ms", b"undelete_window_ms", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "created_time_ms", b"created_time_ms", "etag", b"etag", "highest_modseq", b"highest_modseq", "incarnation", b"incarnation", "mailboxes", b"mailboxes", "quota", b"quota", "undelete_window_ms", b"undelete_window_ms", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,7 +23,9 @@ Conventions of the whole package
     minutes ahead of the shard's clock, BAD_FIELD. Sent again within 7 days it
     does nothing and answers as the first time (with other content:
     REQUEST_ID_REUSED; from before the window: REQUEST_ID_TOO_OLD). So a
-    timeout is always safe to retry.
+    timeout is always safe to retry. An account that was deleted and created
+    again does not inherit the request ids of its predecessor, except those
+    of CreateAccount and DeleteAccount.
   * A call without a deadline gets one of 10 s. Streams have none.
   * Pages: `page_size` 0 means the default (100 unless told otherwise), a size
     above the cap (1,000) is lowered to the cap. A `page_token` is opaque, bound
@@ -301,6 +303,7 @@ class ReadOptions(_message.Message):
     MIN_STATE_FIELD_NUMBER: _builtins.int
     MAX_STALENESS_MS_FIELD_NUMBER: _builtins.int
     REQUIRE_REPLICA_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
     consistency: Global___Consistency.ValueType
     replicas: _builtins.int
     """QUORUM: how many replicas are asked, 1 to the number of voters. 0: a
@@ -320,6 +323,11 @@ class ReadOptions(_message.Message):
     asked; a node that does not hold it never forwards and answers
     REPLICA_NOT_FOUND. 0: any. For checks that compare replicas.
     """
+    incarnation: _builtins.str
+    """If not empty, the account must still have this Account.incarnation, else
+    ACCOUNT_NOT_FOUND. Only for calls about one account. Nodes before 0.5.0
+    ignore it.
+    """
     def __init__(
         self,
         *,
@@ -328,10 +336,11 @@ class ReadOptions(_message.Message):
         min_state: _builtins.str = ...,
         max_staleness_ms: _builtins.int = ...,
         require_replica: _builtins.int = ...,
+        incarnation: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "max_staleness_ms", b"max_staleness_ms", "min_state", b"min_state", "replicas", b"replicas", "require_replica", b"require_replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "incarnation", b"incarnation", "max_staleness_ms", b"max_staleness_ms", "min_state", b"min_state", "replicas", b"replicas", "require_replica", b"require_replica"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -346,6 +355,7 @@ class WriteOptions(_message.Message):
     ACK_FIELD_NUMBER: _builtins.int
     REPLICAS_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
     ack: Global___AckLevel.ValueType
     replicas: _builtins.int
     """REPLICAS: how many voters, a majority (which is QUORUM) or more. Other
@@ -355,16 +365,21 @@ class WriteOptions(_message.Message):
     """Do the mutation only if the account's state is still exactly this, else
     STATE_MISMATCH and nothing is changed (RFC 8620 section 5.3, ifInState).
     """
+    incarnation: _builtins.str
+    """As ReadOptions.incarnation. From feature level 4 on, the check is atomic
+    with the mutation; below, the leader checks just before it proposes.
+    """
     def __init__(
         self,
         *,
         ack: Global___AckLevel.ValueType = ...,
         replicas: _builtins.int = ...,
         if_in_state: _builtins.str = ...,
+        incarnation: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "if_in_state", b"if_in_state", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "if_in_state", b"if_in_state", "incarnation", b"incarnation", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

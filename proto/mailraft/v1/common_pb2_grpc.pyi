@@ -23,7 +23,9 @@ Conventions of the whole package
     minutes ahead of the shard's clock, BAD_FIELD. Sent again within 7 days it
     does nothing and answers as the first time (with other content:
     REQUEST_ID_REUSED; from before the window: REQUEST_ID_TOO_OLD). So a
-    timeout is always safe to retry.
+    timeout is always safe to retry. An account that was deleted and created
+    again does not inherit the request ids of its predecessor, except those
+    of CreateAccount and DeleteAccount.
   * A call without a deadline gets one of 10 s. Streams have none.
   * Pages: `page_size` 0 means the default (100 unless told otherwise), a size
     above the cap (1,000) is lowered to the cap. A `page_token` is opaque, bound

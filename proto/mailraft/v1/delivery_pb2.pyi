@@ -110,7 +110,7 @@ class DeliverMessagesRequest(_message.Message):
     def deliveries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Delivery]: ...
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions:
-        """Field 3, as in every mutation. if_in_state must be empty."""
+        """Field 3, as in every mutation. if_in_state and incarnation must be empty."""
 
     def __init__(
         self,
@@ -188,11 +188,14 @@ class Recipient(_message.Message):
     BLOB_ID_FIELD_NUMBER: _builtins.int
     TARGETS_FIELD_NUMBER: _builtins.int
     KEYWORDS_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     blob_id: _builtins.str
     """Bytes that were uploaded in this account before, instead of
     Delivery.content. Empty: the content.
     """
+    incarnation: _builtins.str
+    """As WriteOptions.incarnation, for this recipient."""
     @_builtins.property
     def targets(self) -> _containers.RepeatedCompositeFieldContainer[_message_pb2.MailboxTarget]:
         """One or more mailboxes, each at most once, at most 64. Empty: the INBOX."""
@@ -206,10 +209,11 @@ class Recipient(_message.Message):
         blob_id: _builtins.str = ...,
         targets: _abc.Iterable[_message_pb2.MailboxTarget] | None = ...,
         keywords: _abc.Iterable[_builtins.str] | None = ...,
+        incarnation: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "blob_id", b"blob_id", "keywords", b"keywords", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "blob_id", b"blob_id", "incarnation", b"incarnation", "keywords", b"keywords", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -95,6 +95,7 @@ class Command(_message.Message):
     FINGERPRINT_FIELD_NUMBER: _builtins.int
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
     STEP_MESSAGES_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
     CREATE_ACCOUNT_FIELD_NUMBER: _builtins.int
     UPDATE_ACCOUNT_FIELD_NUMBER: _builtins.int
     CREATE_MAILBOX_FIELD_NUMBER: _builtins.int
@@ -135,6 +136,10 @@ class Command(_message.Message):
     """How long what it expunges can be undeleted where account and mailbox do not say. 0: 7 days."""
     step_messages: _builtins.int
     """How many messages a step of upkeep, or of deleting a large mailbox, takes. 0: 1,000."""
+    @_builtins.property
+    def incarnation(self) -> Global___Incarnation:
+        """If present, the command is refused unless its account is this incarnation."""
+
     @_builtins.property
     def create_account(self) -> Global___CreateAccount: ...
     @_builtins.property
@@ -191,6 +196,7 @@ class Command(_message.Message):
         fingerprint: _builtins.bytes = ...,
         undelete_window_ms: _builtins.int = ...,
         step_messages: _builtins.int = ...,
+        incarnation: Global___Incarnation | None = ...,
         create_account: Global___CreateAccount | None = ...,
         update_account: Global___UpdateAccount | None = ...,
         create_mailbox: Global___CreateMailbox | None = ...,
@@ -215,15 +221,39 @@ class Command(_message.Message):
         set_alias: Global___SetAlias | None = ...,
         derive_again: Global___DeriveAgain | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "set_alias", b"set_alias", "set_password", b"set_password", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "set_alias", b"set_alias", "set_password", b"set_password", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "request_id", b"request_id", "set_alias", b"set_alias", "set_password", b"set_password", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "request_id", b"request_id", "set_alias", b"set_alias", "set_password", b"set_password", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
 Global___Command: _TypeAlias = Command  # noqa: Y015
+
+@_typing.final
+class Incarnation(_message.Message):
+    """Tells an account apart from earlier and later ones with the same id. See AccountState."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESTORE_EPOCH_FIELD_NUMBER: _builtins.int
+    CREATION_INDEX_FIELD_NUMBER: _builtins.int
+    restore_epoch: _builtins.int
+    creation_index: _builtins.int
+    def __init__(
+        self,
+        *,
+        restore_epoch: _builtins.int = ...,
+        creation_index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["creation_index", b"creation_index", "restore_epoch", b"restore_epoch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Incarnation: _TypeAlias = Incarnation  # noqa: Y015
 
 @_typing.final
 class CreateAccount(_message.Message):
@@ -547,11 +577,14 @@ class SetPassword(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     HASH_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
+    IF_HASH_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     name: _builtins.str
     """Which one of the account; empty: the main one."""
     hash: _builtins.str
     """Empty: delete it."""
+    if_hash: _builtins.str
+    """Rehash: replace the hash only if it is still this one, and keep the creation time."""
     @_builtins.property
     def if_in_state(self) -> Global___AccountState: ...
     def __init__(
@@ -561,10 +594,11 @@ class SetPassword(_message.Message):
         name: _builtins.str = ...,
         hash: _builtins.str = ...,
         if_in_state: Global___AccountState | None = ...,
+        if_hash: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "hash", b"hash", "if_in_state", b"if_in_state", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "hash", b"hash", "if_hash", b"if_hash", "if_in_state", b"if_in_state", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -702,6 +736,7 @@ class DeliverRecipient(_message.Message):
     TARGETS_FIELD_NUMBER: _builtins.int
     KEYWORDS_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     fingerprint: _builtins.bytes
     """SHA-256 over what was asked for this recipient (content, targets, keywords), since
@@ -713,6 +748,10 @@ class DeliverRecipient(_message.Message):
 
     @_builtins.property
     def keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def incarnation(self) -> Global___Incarnation:
+        """As Command.incarnation, for this recipient."""
+
     def __init__(
         self,
         *,
@@ -720,10 +759,11 @@ class DeliverRecipient(_message.Message):
         targets: _abc.Iterable[Global___Target] | None = ...,
         keywords: _abc.Iterable[_builtins.str] | None = ...,
         fingerprint: _builtins.bytes = ...,
+        incarnation: Global___Incarnation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "fingerprint", b"fingerprint", "keywords", b"keywords", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "keywords", b"keywords", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

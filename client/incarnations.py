@@ -1,0 +1,70 @@
+"""Incarnations tell apart accounts that had the same id at different times."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass
+
+from mailraft.v1 import account_pb2, change_pb2, common_pb2, error_pb2
+from mailraft.wire import errors, tokens
+
+
+@functools.lru_cache(maxsize=4096)
+def incarnation_of(state: str) -> str:
+    """Returns the Account.incarnation of the account that a state or an etag belongs to.
+
+    Raises ValueError for any other string.
+    """
+    return tokens.encode_incarnation(*tokens.decode_etag(state).incarnation)
+
+
+def with_incarnation(account: account_pb2.Account) -> account_pb2.Account:
+    """Fills in Account.incarnation, which nodes before 0.5.0 do not send."""
+    if account.etag and not account.incarnation:
+        account.incarnation = incarnation_of(account.etag)
+    return account
+
+
+@dataclass(frozen=True, slots=True)
+class Guard:
+    """The incarnation that a client requires of one account."""
+
+    account_id: str
+    incarnation: str
+
+    @property
+    def first_state(self) -> str:
+        """A state that precedes every state of the incarnation."""
+        return tokens.encode_state(tokens.State(*tokens.decode_incarnation(self.incarnation), 0))
+
+    def admits(self, state: str) -> bool:
+        """Returns whether a state is empty or belongs to the incarnation."""
+        return not state or incarnation_of(state) == self.incarnation
+
+    def check(self, state: str) -> None:
+        """Raises AccountNotFoundError for a state of another incarnation.
+
+        Nodes before 0.5.0 ignore the precondition, so the client checks their replies.
+        """
+        if not self.admits(state):
+            raise errors.AccountNotFoundError(_DELETED)
+
+    def apply(self, options: common_pb2.ReadOptions, *, explicit_min_state: bool) -> None:
+        """Adds the precondition to the options of a read."""
+        options.incarnation = self.incarnation
+        if not explicit_min_state and not self.admits(options.min_state):
+            # The session has seen another incarnation. Only a quorum knows which one is current.
+            options.min_state = ""
+            options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
+
+    def filter(self, event: change_pb2.WatchResponse) -> change_pb2.WatchResponse:
+        """Replaces a change of another incarnation with the end of the subscription."""
+        if event.account_id != self.account_id or self.admits(event.change.state):
+            return event
+        ended = change_pb2.WatchResponse(account_id=self.account_id)
+        ended.end.code = errors.AccountNotFoundError.code.value[0]
+        ended.end.reason, ended.end.message = error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND, _DELETED
+        return ended
+
+
+_DELETED = "the account was deleted, and its id now belongs to another account"

@@ -1,0 +1,122 @@
+"""Keeps a command that is meant for one incarnation of an account away from every other one.
+
+An account id can be deleted and created again. Neither a caller that still refers to the earlier
+account nor a request id that the earlier account remembered may affect the later one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.engine import keys
+from mailraft.node.interfaces import View
+from mailraft.node.mailstore import rules, shard_clock
+from mailraft.node.mailstore.accounts.account_change import account_not_found, prefix_of
+from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.transaction import Transaction
+from mailraft.v1 import error_pb2
+
+# In the metadata of a refusal: the creation index of the account that now has the id.
+_CURRENT = "current_creation_index"
+
+
+def check(view: View, account_id: str, expected: command_pb2.Incarnation) -> None:
+    """Raises ACCOUNT_NOT_FOUND unless the account exists and is the expected incarnation."""
+    account = _account(view, account_id)
+    if account is None or not matches(account, expected):
+        raise account_not_found()
+
+
+def matches(account: record_pb2.AccountRecord, expected: command_pb2.Incarnation) -> bool:
+    """Returns whether the account is the expected incarnation."""
+    actual = account.restore_epoch, account.creation_index
+    return actual == (expected.restore_epoch, expected.creation_index)
+
+
+def is_repeated_deletion(view: View, command: command_pb2.Command) -> bool:
+    """Returns whether the command retries a DeleteAccount that succeeded. Such a retry gets the
+    remembered reply although the incarnation that it names is gone.
+    """
+    if not command.HasField("delete_account"):
+        return False
+    name = rules.account_key(command.delete_account.account_id)
+    return shard_clock.lookup(view, command.request_id, name) is not None
+
+
+def recall(
+    txn: Transaction, request_id: bytes, account_id: str, fingerprint: bytes
+) -> record_pb2.RequestRecord | None:
+    """As shard_clock.recall, but refuses a request id that an earlier incarnation remembered.
+
+    The leader then proposes the command again under replacement_id(). Like the replay of a
+    remembered reply, the refusal changes no row, so replicas of every version stay identical.
+    """
+    name = rules.account_key(account_id)
+    known = shard_clock.lookup(txn, request_id, name)
+    if known is None:
+        shard_clock.check_capacity(txn, request_id)
+        return None
+    current = _successor(txn, account_id, known)
+    if current is not None:
+        raise Refused(
+            error_pb2.ERROR_REASON_REQUEST_ID_REUSED,
+            "request_id was used in a deleted account with the same id",
+            {_CURRENT: current},
+        )
+    if known.fingerprint != fingerprint:
+        raise shard_clock.request_id_reused()
+    return known
+
+
+def replacement_id(request_id: bytes, refusal: command_pb2.Refusal) -> bytes | None:
+    """Returns the request id to propose a command under after recall() has refused it, or None
+    for any other refusal.
+    """
+    for each in refusal.metadata:
+        if each.key == _CURRENT:
+            return _scoped_id(request_id, int(each.value))
+    return None
+
+
+def remembered(view: View, request_id: bytes, account_id: str) -> record_pb2.RequestRecord | None:
+    """As shard_clock.remembered, but ignores what an earlier incarnation remembered."""
+    name = rules.account_key(account_id)
+    known = shard_clock.remembered(view, request_id, name)
+    current = None if known is None else _successor(view, account_id, known)
+    if current is None:
+        return known
+    return shard_clock.lookup(view, _scoped_id(request_id, current), name)
+
+
+def used_by_predecessor(view: View, request_id: bytes, account_id: str) -> bool:
+    """Returns whether an earlier incarnation of the account remembered the request id."""
+    known = shard_clock.lookup(view, request_id, rules.account_key(account_id))
+    return known is not None and _successor(view, account_id, known) is not None
+
+
+def _successor(view: View, account_id: str, known: record_pb2.RequestRecord) -> int | None:
+    """Returns the account's creation index if an earlier incarnation made the record."""
+    if known.recipient_reply:
+        state = command_pb2.RecipientReply.FromString(known.recipient_reply).state
+    else:
+        state = command_pb2.Reply.FromString(known.reply).state
+    account = _account(view, account_id)
+    # The reply to a command about an alias has no state.
+    if account is None or state.creation_index in (0, account.creation_index):
+        return None
+    return account.creation_index
+
+
+def _scoped_id(request_id: bytes, creation_index: int) -> bytes:
+    """Derives a UUIDv7 with the same time, so that it expires together with the original."""
+    digest = bytearray(hashlib.sha256(request_id + creation_index.to_bytes(8)).digest()[:16])
+    digest[:6] = request_id[:6]
+    digest[6] = digest[6] & 0x0F | 0x70
+    digest[8] = digest[8] & 0x3F | 0x80
+    return bytes(digest)
+
+
+def _account(view: View, account_id: str) -> record_pb2.AccountRecord | None:
+    stored = view.get(keys.account_record(prefix_of(account_id)))
+    return None if stored is None else record_pb2.AccountRecord.FromString(stored)

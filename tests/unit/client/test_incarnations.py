@@ -1,0 +1,178 @@
+"""An account is its incarnation: nothing carries over to a later account with the same id."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from pathlib import Path
+
+import pytest
+
+from mailraft.client import AsyncClient, Client, errors, incarnation_of
+from mailraft.client.aio.transport import Transport
+from mailraft.client.ids import request_ids
+from mailraft.node.services.writing import incarnations as leader_checks
+from mailraft.v1 import error_pb2
+from mailraft.wire import feature_levels
+from node_at_level import node_at_level
+
+MAIL = b"Subject: hello\r\n\r\nbody\r\n"
+LARGE = MAIL + b"0123456789abcde\n" * 70_000
+
+
+@pytest.fixture(params=[3, 4])
+async def address(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[str]:
+    """A node below and at the level that makes the check atomic."""
+    async with node_at_level(tmp_path, request.param) as found:
+        yield found
+
+
+@pytest.fixture
+async def mail(address: str) -> AsyncIterator[AsyncClient]:
+    """Alice and bob have accounts."""
+    async with AsyncClient(address, insecure=True) as client:
+        await client.create_account("alice")
+        await client.create_account("bob")
+        yield client
+
+
+async def recreate(mail: AsyncClient) -> str:
+    """Replaces the account alice and returns the new incarnation."""
+    await mail.delete_account("alice", force=True)
+    return (await mail.create_account("alice")).incarnation
+
+
+async def bound(mail: AsyncClient) -> AsyncClient:
+    """Returns a view of the current incarnation of alice."""
+    return mail.for_incarnation("alice", (await mail.get_account("alice")).incarnation)
+
+
+async def count(mail: AsyncClient, account_id: str = "alice") -> int:
+    """Returns the number of messages in an account."""
+    return (await mail.get_account(account_id)).usage.messages
+
+
+def calls_of(view: AsyncClient, message_id: str) -> list[Callable[[], Awaitable[object]]]:
+    """Returns one call of each kind; the last one deletes the account."""
+
+    async def download() -> list[bytes]:
+        return [chunk async for chunk in view.download("alice", message_id)]
+
+    return [
+        lambda: view.get_account("alice"),
+        lambda: view.list_messages("alice"),
+        lambda: view.fetch_body("alice", message_id),
+        download,
+        lambda: view.search_messages("alice"),
+        lambda: view.wait_committed("alice", request_ids.next()),
+        lambda: view.append("alice", [MAIL]),
+        lambda: view.deliver(MAIL, ["alice"]),
+        lambda: view.create_mailbox("alice", "Work"),
+        lambda: view.expunge_messages("alice", [message_id]),
+        lambda: view.delete_account("alice", force=True),
+    ]
+
+
+async def test_a_view_serves_its_own_incarnation(mail: AsyncClient) -> None:
+    """The precondition refuses nothing while the account is the same."""
+    receipt = await mail.deliver(MAIL, ["alice"])
+    account = await mail.get_account("alice")
+    assert incarnation_of(receipt.recipients[0].state) == account.incarnation
+    for call in calls_of(await bound(mail), receipt.recipients[0].message_id):
+        await call()
+
+
+@pytest.mark.parametrize("same_session", [False, True])
+async def test_a_view_cannot_reach_a_later_incarnation(
+    mail: AsyncClient, address: str, monkeypatch: pytest.MonkeyPatch, same_session: bool
+) -> None:
+    """The node refuses every read and write, and the new account stays as it is."""
+    monkeypatch.setattr(Transport, "feature_level", feature_levels.LEVEL)  # no check in the client
+    async with AsyncClient(address, insecure=True) as other:
+        view = await bound(mail if same_session else other)
+        await recreate(mail)
+        receipt = (await mail.deliver(MAIL, ["alice"])).recipients[0]
+        for call in calls_of(view, receipt.message_id):
+            with pytest.raises(errors.AccountNotFoundError, match="no such account"):
+                await call()
+        both = await view.deliver(MAIL, ["alice", "bob"])
+    assert list(both.failed) == ["alice"]
+    assert (await mail.list_messages("alice")).state == receipt.state
+    assert not mail.session.is_gone("alice")
+
+
+async def test_the_client_checks_for_a_node_that_ignores_the_precondition(
+    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A write is refused during a rolling upgrade too, when the leader still runs 0.4.0."""
+
+    async def ignore(*_: object) -> None: ...
+
+    monkeypatch.setattr(leader_checks, "require", ignore)
+    monkeypatch.setattr(Transport, "feature_level", 3)
+    view = await bound(mail)
+    await recreate(mail)
+    with pytest.raises(errors.AccountNotFoundError):
+        await view.append("alice", [MAIL])
+    assert await count(mail) == 0
+
+
+async def test_a_watch_of_a_view_ends_at_a_later_incarnation(mail: AsyncClient) -> None:
+    """The caller gets no event of the new account."""
+    view = await bound(mail)
+    await recreate(mail)
+    async with aclosing(view.watch(["alice"])) as events:
+        reasons = [event.end.reason async for event in events]
+    assert reasons == [error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND]
+
+
+async def test_the_blocking_client_has_views(mail: AsyncClient, address: str) -> None:
+    """Closing a view leaves the client open."""
+    old = (await mail.get_account("alice")).incarnation
+    new = await recreate(mail)
+
+    def check() -> None:
+        with Client(address, insecure=True) as client:
+            view = client.for_incarnation("alice", old)
+            with view, pytest.raises(errors.AccountNotFoundError):
+                view.append("alice", [MAIL])
+            client.for_incarnation("alice", new).append("alice", [MAIL])
+
+    await asyncio.to_thread(check)
+    assert await count(mail) == 1
+
+
+@pytest.mark.parametrize("raw", [MAIL, LARGE], ids=["small", "large"])
+async def test_request_ids_are_not_inherited(mail: AsyncClient, raw: bytes) -> None:
+    """Each incarnation gets a delivery once, and another recipient does not get it again."""
+    delivery, creation = request_ids.next(), request_ids.next()
+    for _ in range(3):
+        for _ in range(2):
+            receipt = await mail.deliver(raw, ["bob", "alice"], request_id=delivery)
+            receipt.raise_for_failures()
+            await mail.create_mailbox("alice", "Work", request_id=creation)
+        assert (await count(mail), await count(mail, "bob")) == (1, 1)
+        assert len(await mail.list_mailboxes("alice")) == 2
+        assert await mail.wait_committed("alice", delivery)
+        await recreate(mail)
+        assert not await mail.wait_committed("alice", delivery)
+
+
+async def test_an_inherited_request_id_may_have_other_content(mail: AsyncClient) -> None:
+    """The new account does not answer REQUEST_ID_REUSED for its predecessor."""
+    request_id = request_ids.next()
+    await mail.append("alice", [MAIL], request_id=request_id)
+    await recreate(mail)
+    await mail.append("alice", [MAIL + b"more"], request_id=request_id)
+    with pytest.raises(errors.RequestIdReusedError):
+        await mail.append("alice", [MAIL], request_id=request_id)
+
+
+async def test_a_late_retry_of_a_deletion_spares_the_successor(mail: AsyncClient) -> None:
+    """DeleteAccount stays idempotent across incarnations."""
+    request_id = request_ids.next()
+    await mail.delete_account("alice", request_id=request_id)
+    await mail.create_account("alice")
+    await mail.delete_account("alice", request_id=request_id)
+    assert await count(mail) == 0
