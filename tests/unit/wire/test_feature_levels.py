@@ -123,8 +123,8 @@ def test_a_level_is_enabled_once_and_never_falls() -> None:
 def test_a_replica_that_does_not_understand_a_level_stops() -> None:
     """It applies nothing that its peers would read otherwise."""
     meta = Meta(old_map())
-    with pytest.raises(UnknownFormatError, match="understands 3"):
-        meta.run(enable_level=meta_pb2.EnableLevel(feature_level=4))
+    with pytest.raises(UnknownFormatError, match="understands 4"):
+        meta.run(enable_level=meta_pb2.EnableLevel(feature_level=5))
 
 
 def test_a_new_cluster_begins_at_the_level_of_its_version() -> None:
@@ -184,7 +184,7 @@ def test_the_level_in_force_is_no_error() -> None:
     assert level_to_enable(silent(seen(), 3), feature_levels.LEVEL) == feature_levels.LEVEL
     assert level_to_enable(seen(), 0) == feature_levels.LEVEL
     with pytest.raises(errors.FeatureNotEnabledError):
-        level_to_enable(at_level_1(4, 4, 4), 4)
+        level_to_enable(at_level_1(5, 5, 5), 5)
 
 
 def test_the_status_tells_levels_and_who_is_too_old() -> None:
@@ -292,11 +292,11 @@ def test_a_map_of_a_later_level_is_refused(tmp_path: Path) -> None:
     newer = cluster_pb2.ClusterMap()
     newer.CopyFrom(later)
     newer.feature_level, newer.epoch = feature_levels.LEVEL + 1, 9
-    with pytest.raises(TooOldError, match="feature level 4, this version understands 3"):
+    with pytest.raises(TooOldError, match="feature level 5, this version understands 4"):
         maps.install(newer)
     assert maps.epoch == later.epoch
     mapfile.save(tmp_path / "map.json", newer)
-    with pytest.raises(TooOldError, match="this version understands 3"):
+    with pytest.raises(TooOldError, match="this version understands 4"):
         mapfile.load(tmp_path / "map.json")
 
 
@@ -319,14 +319,14 @@ async def test_a_node_below_the_level_gets_no_stream(tmp_path: Path) -> None:
     try:
         address = nodes.map.nodes[0].address
         hello = raft_pb2.Hello(
-            cluster_id=nodes.map.cluster_id, from_node=2, to_node=1, session=7, feature_level=3
+            cluster_id=nodes.map.cluster_id, from_node=2, to_node=1, session=7, feature_level=4
         )
-        assert feature_levels.told_in((await _exchange(address, hello)).items()) == 3  # type: ignore[arg-type]
+        assert feature_levels.told_in((await _exchange(address, hello)).items()) == 4  # type: ignore[arg-type]
         hello.ClearField("feature_level")
         with pytest.raises(grpc.aio.AioRpcError) as refused_with:
             await _exchange(address, hello)
         assert refused_with.value.code() == grpc.StatusCode.FAILED_PRECONDITION
-        assert "node 2 understands 1: it needs 0.4.0" in (refused_with.value.details() or "")
+        assert "node 2 understands 1: it needs 0.5.0" in (refused_with.value.details() or "")
     finally:
         await nodes.stop(1)
 
