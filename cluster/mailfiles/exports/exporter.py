@@ -80,6 +80,8 @@ class Exporter:
         return self._report
 
     async def _run(self) -> None:
+        from mailraft.gateway.keywords import KeywordSpellings
+
         account = await self._client.get_account(self._account)
         only = ""
         if self._mailbox:
@@ -87,6 +89,9 @@ class Exporter:
         await self._check_owner(account)
         messages = await self._messages()
         mailboxes = await self._client.list_mailboxes(self._account)
+        spellings = KeywordSpellings(self._client, self._account)
+        await spellings.load(word for each in messages.values() for word in each.keywords)
+        self._target.spell = spellings.spell
         paths = mailbox_paths(mailboxes)
         chosen = [each for each in mailboxes if only in ("", each.id)]
         wanted: dict[str, list[Entry]] = {each.id: [] for each in chosen}

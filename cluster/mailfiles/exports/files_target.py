@@ -123,7 +123,7 @@ class MaildirTarget(EmlTarget):
             mailfiles.write_file(folder / "maildirfolder", b"", folder / "tmp/maildirfolder")
         used = {name for each in wanted for name in each.keywords}
         # Letters keep their meaning while there is room: a Dovecot may have read them.
-        had = list(maildir.keyword_letters(folder).values())
+        had = [each.lower() for each in maildir.keyword_letters(folder).values()]
         self._letters = had + sorted(used - _FLAGS - set(had))
         while self._letters and self._letters[-1] not in used:
             self._letters.pop()
@@ -133,7 +133,8 @@ class MaildirTarget(EmlTarget):
             where = "/".join(mailbox.mailbox)
             self.notes.append(f"{where}: no letter is left for {more}: they are in the index alone")
             del self._letters[KEYWORDS_MAX:]
-        lines = "".join(f"{number} {name}\n" for number, name in enumerate(self._letters))
+        names = self.spell(self._letters)
+        lines = "".join(f"{number} {name}\n" for number, name in enumerate(names))
         mailfiles.write_file(folder / KEYWORDS_NAME, lines.encode(), folder / "tmp/keywords")
         return super()._update(mailbox, pairs, wanted)
 

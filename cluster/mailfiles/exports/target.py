@@ -6,7 +6,7 @@ import fcntl
 import hashlib
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 
@@ -37,6 +37,8 @@ class Target(ABC):
         self.folder, self._index = folder, folder / self.index_name
         self.changed = self.removed = 0
         self.notes: list[str] = []
+        # Restores the user's spelling of keywords, which the index holds in lower case.
+        self.spell: Callable[[Iterable[str]], list[str]] = list
         self._messages: list[Entry] = []
         self._mailboxes: list[Entry] = []
         for path in (folder, *folder.parents):

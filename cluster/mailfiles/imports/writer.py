@@ -14,6 +14,7 @@ from mailraft.client.ids import request_ids
 from mailraft.cluster.mailfiles.imports.account import Account, uid_in
 from mailraft.cluster.mailfiles.imports.mailboxes import Mailboxes, Place
 from mailraft.cluster.mailfiles.imports.state import Done
+from mailraft.gateway.keywords import KeywordSpellings
 from mailraft.wire import errors
 from mailraft.wire.limits import TARGETS_PER_MESSAGE_MAX
 
@@ -42,9 +43,11 @@ class Writer:
     def __init__(self, account: Account, mailboxes: Mailboxes) -> None:
         self._account, self._mailboxes = account, mailboxes
         self._client, self._state, self._report = account.client, account.state, account.report
+        self._spellings = KeywordSpellings(account.client, account.name)
 
     async def add(self, place: Place, arrivals: list[Arrival]) -> None:
         """In their order, which is that of their UIDs."""
+        await self._spellings.register(word for each in arrivals for word in each.done.keywords)
         for batch in _batches(arrivals):
             known = [each.before or self._original(place, each.done) for each in batch]
             there = await self._account.messages(each.message_id for each in known if each)
@@ -145,6 +148,7 @@ class Writer:
                 keywords[has - had, had - has].append(now)
             if before.deleted != now.deleted:
                 marks[now.mailbox_id, now.deleted].append(now)
+        await self._spellings.register(word for _, now in changes for word in now.keywords)
         name = self._account.name
         for (add, remove), some in keywords.items():
             await self._client.modify_keywords(

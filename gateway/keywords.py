@@ -1,0 +1,124 @@
+"""Remembers how the keywords of an account are spelled.
+
+The store keeps keywords in lower case, but mail clients expect `$MailFlagBit0` or `ToDo` back as
+they wrote it. The first spelling of each keyword is kept in attributes of the INBOX, so all
+gateways agree on it, and it is part of every backup and rename.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from mailraft.client import AsyncClient, Consistency, LevelNotMetError, MailboxRole, errors
+from mailraft.v1 import mailbox_pb2
+
+log = logging.getLogger(__name__)
+
+ATTRIBUTE_PREFIX: Final = "imap-keywords:"
+# A mailbox has 64 attributes of 1,024 bytes each. Most of them are left for other uses.
+ATTRIBUTES_MAX: Final = 8
+ATTRIBUTE_MAX_BYTES: Final = 1_024
+ATTEMPTS_MAX: Final = 5
+# Keywords without a stored spelling, which a connection does not look up a second time.
+UNSPELLED_MAX: Final = 2_000
+
+_VALID_KEYWORD = re.compile(r'(?:(?![(){\]%*"\\])[!-~]){1,255}')
+_SYSTEM_KEYWORDS = frozenset({"$answered", "$draft", "$flagged", "$seen"})
+
+
+class KeywordSpellings:
+    """The spellings of one account, as far as this object has loaded them."""
+
+    def __init__(self, mail: AsyncClient, account_id: str) -> None:
+        self._mail, self._account_id = mail, account_id
+        self._spellings: dict[str, str] = {}  # by the keyword in lower case
+        self._unspelled: set[str] = set()
+
+    def spell(self, flags: Iterable[str]) -> list[str]:
+        """Return the flags with each keyword in its stored spelling, if it has one."""
+        return [self._spellings.get(each.lower(), each) for each in flags]
+
+    async def load(self, flags: Iterable[str]) -> None:
+        """Read the stored spellings, unless all of these flags have been looked up before."""
+        if unknown := self._unknown(flags):
+            await self._read_inbox()
+            self._note_unspelled(unknown)
+
+    async def register(self, flags: Iterable[str]) -> None:
+        """Store the spelling of each new keyword. Call this before a message gets the flags, so
+        that whoever sees the keyword also finds its spelling.
+        """
+        flags = list(dict.fromkeys(flags))
+        if not self._unknown(flags):
+            return
+        for _ in range(ATTEMPTS_MAX):
+            inbox = await self._read_inbox()
+            new = self._unknown(flags)
+            attributes = _add_spellings(inbox.attributes, new.values())
+            try:
+                if attributes != dict(inbox.attributes):
+                    await self._mail.update_mailbox(
+                        self._account_id, inbox.id, attributes=attributes, etag=inbox.etag
+                    )
+            except (errors.EtagMismatchError, errors.CommitUnknownError, LevelNotMetError):
+                continue  # The next read shows which spellings were stored.
+            except errors.LimitReachedError:
+                break
+            self._spellings = _parse_spellings(attributes)
+            break
+        # A spelling is not worth refusing the keyword, which still works in lower case.
+        if left := self._unknown(flags):
+            log.warning(
+                "the spelling of %d keywords of account %r could not be stored",
+                len(left),
+                self._account_id,
+            )
+            self._note_unspelled(left)
+
+    async def _read_inbox(self) -> mailbox_pb2.Mailbox:
+        inbox = await self._mail.get_mailbox(
+            self._account_id, MailboxRole.INBOX, consistency=Consistency.LINEARIZABLE
+        )
+        self._spellings = _parse_spellings(inbox.attributes)
+        return inbox
+
+    def _unknown(self, flags: Iterable[str]) -> dict[str, str]:
+        """Return the first spelling of each keyword that has not been looked up."""
+        found: dict[str, str] = {}
+        for flag in flags:
+            key = flag.lower()
+            known = key in _SYSTEM_KEYWORDS or key in self._spellings or key in self._unspelled
+            if not known and _VALID_KEYWORD.fullmatch(flag):
+                found.setdefault(key, flag)
+        return found
+
+    def _note_unspelled(self, keywords: Iterable[str]) -> None:
+        if len(self._unspelled) > UNSPELLED_MAX:
+            self._unspelled.clear()
+        self._unspelled.update(each for each in keywords if each not in self._spellings)
+
+
+def _parse_spellings(attributes: Mapping[str, str]) -> dict[str, str]:
+    # Any caller of the API can write attributes, and these words end up in IMAP responses.
+    return {
+        word.lower(): word
+        for number in range(ATTRIBUTES_MAX)
+        for word in attributes.get(f"{ATTRIBUTE_PREFIX}{number}", "").split()
+        if _VALID_KEYWORD.fullmatch(word)
+    }
+
+
+def _add_spellings(attributes: Mapping[str, str], spellings: Iterable[str]) -> dict[str, str]:
+    """Return the attributes with as many of the spellings as fit."""
+    result = dict(attributes)
+    for spelling in spellings:
+        for number in range(ATTRIBUTES_MAX):
+            name = f"{ATTRIBUTE_PREFIX}{number}"
+            value = f"{result.get(name, '')} {spelling}".lstrip()
+            if len(value.encode()) <= ATTRIBUTE_MAX_BYTES:
+                result[name] = value
+                break
+    return result

@@ -1,0 +1,71 @@
+"""The spelling of keywords, which the store itself keeps in lower case."""
+
+import asyncio
+
+import pytest
+from tests.unit.cluster.test_importing import NAME, run
+from tests.unit.cluster.test_reading import deliver, write
+from tests.unit.services.test_node import ALICE
+
+from mailraft.client import AsyncClient
+from mailraft.cluster.mailfiles.exports.exporter import Exporter, open_target
+from mailraft.cluster.mailfiles.files import Format
+from mailraft.gateway.keywords import ATTRIBUTE_PREFIX, ATTRIBUTES_MAX, KeywordSpellings
+
+
+@pytest.fixture
+async def client(node):
+    """A client of a node on which alice has an account."""
+    async with AsyncClient(node, insecure=True) as found:
+        yield found
+
+
+async def spell(client, *flags, account="alice"):
+    """Return the flags as a new connection presents them."""
+    spellings = KeywordSpellings(client, account)
+    await spellings.load(flags)
+    return spellings.spell(flags)
+
+
+async def test_the_first_spelling_is_kept(client):
+    """Later spellings mean the same keyword, and system flags are left alone."""
+    await KeywordSpellings(client, "alice").register(["ToDo", "\\Seen", "plain", "TODO"])
+    await KeywordSpellings(client, "alice").register(["TODO", "Plain"])
+    assert await spell(client, "todo", "plain", "\\Seen", "x") == ["ToDo", "plain", "\\Seen", "x"]
+
+
+async def test_concurrent_writers_lose_no_spelling(client):
+    """Several gateways register keywords at once."""
+    words = [f"Tag{number}" for number in range(4)]
+    await asyncio.gather(*(KeywordSpellings(client, "alice").register([each]) for each in words))
+    assert await spell(client, *map(str.lower, words)) == words
+
+
+async def test_keywords_beyond_the_limit_work_in_lower_case(client, caplog):
+    """The attributes are bounded, and the log says that spellings were dropped."""
+    words = [f"Keyword{number:04}" for number in range(1_000)]
+    await KeywordSpellings(client, "alice").register(words)
+    assert await spell(client, "keyword0000", "keyword0999") == ["Keyword0000", "keyword0999"]
+    assert len((await client.find_mailbox("alice", "INBOX")).attributes) == ATTRIBUTES_MAX
+    assert "could not be stored" in caplog.text
+
+
+async def test_an_attribute_cannot_put_syntax_into_a_response(client):
+    """The Kelvin sign becomes k in lower case, but it is not valid in a keyword."""
+    inbox = await client.find_mailbox("alice", "INBOX")
+    attributes = {f"{ATTRIBUTE_PREFIX}0": "\u212aey Good"}
+    await client.update_mailbox("alice", inbox.id, attributes=attributes)
+    assert await spell(client, "key", "good") == ["key", "Good"]
+
+
+async def test_spellings_survive_import_and_export(client, tmp_path):
+    """They come from dovecot-keywords and return there, also when the export is repeated."""
+    await client.create_account(ALICE)
+    source, target = tmp_path / "Maildir", tmp_path / "out"
+    deliver(source / "cur", f"{NAME.format(1, 1)}:2,a", "1")
+    write(source / "dovecot-keywords", "0 $MailFlagBit0\n")
+    await run(client, source)
+    assert await spell(client, "$mailflagbit0", account=ALICE) == ["$MailFlagBit0"]
+    for _ in range(2):
+        await Exporter(client, ALICE, open_target(target, Format.MAILDIR)).run()
+        assert (target / "dovecot-keywords").read_text() == "0 $MailFlagBit0\n"
