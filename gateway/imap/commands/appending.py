@@ -1,55 +1,114 @@
-"""APPEND (RFC 9051 section 6.3.12), of several messages at once (RFC 3502)."""
+"""APPEND (RFC 9051 section 6.3.12), MULTIAPPEND (RFC 3502) and REPLACE (RFC 8508)."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, Unpack
 
-from mailraft.client import NewMessage, errors
-from mailraft.gateway.imap.commands.catenating import joined
+from mailraft.client import AsyncClient, Consistency, NewMessage, errors
+from mailraft.client.options import WriteArgs
+from mailraft.gateway.imap.commands.binary_parts import encode_binary_parts
+from mailraft.gateway.imap.commands.catenating import assemble, check_size
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.mailbox import flags, folders, uids
-from mailraft.gateway.imap.message.binary import without_nul
 from mailraft.gateway.imap.once import once
 from mailraft.gateway.imap.settings import APPENDED_MAX, APPENDED_MAX_BYTES
-from mailraft.v1 import change_pb2
+from mailraft.gateway.pacing import paced
+from mailraft.gateway.spool import Spool, SpoolBudget, SpooledMessage, SpoolFullError
+from mailraft.v1 import change_pb2, delivery_pb2
+from mailraft.wire import limits
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
 
-_INLINE_MAX_BYTES = 3 * 1024 * 1024  # of all messages of one call; more are uploaded before
+INLINE_MAX_BYTES: Final = 3 * 1024 * 1024  # of all messages in one call; the others are uploaded
+UPLOADS_MAX: Final = 100  # the store keeps no more for an account until messages refer to them
+
+
+async def _read_contents(
+    connection: Connection, command: c.Append, spool: Spool
+) -> list[SpooledMessage]:
+    contents, left = [], APPENDED_MAX_BYTES
+    for message in command.messages:
+        max_bytes = min(left, connection.settings.message_max_bytes)
+        try:
+            content = await assemble(connection, message, spool, max_bytes)
+            if message.binary:
+                content = await encode_binary_parts(content, spool)
+        except SpoolFullError as error:
+            raise NoError(f"Try again later: {error}", "UNAVAILABLE") from None
+        check_size(len(content), max_bytes)
+        if not content:
+            raise NoError("Cannot append an empty message", "CANNOT")
+        contents.append(content)
+        left -= len(content)
+    return contents
+
+
+def _choose_uploads(sizes: Sequence[int]) -> set[int]:
+    """Return the positions of the messages that do not fit in the call, as few as possible."""
+    uploads, inline_bytes = set(), 0
+    for position in sorted(range(len(sizes)), key=sizes.__getitem__):
+        inline_bytes += sizes[position]
+        if inline_bytes > INLINE_MAX_BYTES or sizes[position] > limits.UPLOAD_ABOVE_BYTES:
+            uploads.add(position)
+    if len(uploads) > UPLOADS_MAX:
+        raise NoError("Too many large messages in one command: append fewer at a time", "LIMIT")
+    return uploads
+
+
+async def _store(
+    connection: Connection,
+    target: str,
+    messages: Sequence[NewMessage],
+    contents: Sequence[SpooledMessage],
+) -> Sequence[delivery_pb2.AppendedMessage]:
+    """Append all of the messages or none. `messages` has everything but their contents."""
+    mail, account, budget = connection.mail, connection.account, SpoolBudget()
+    uploads = _choose_uploads([len(content) for content in contents])
+    if len(uploads) > 1:
+        # The store checks each upload alone, and keeps those of a failed command for a day.
+        state = await mail.get_account(account, consistency=Consistency.LINEARIZABLE)
+        if 0 < state.quota.max_bytes < state.usage.bytes + sum(map(len, contents)):
+            raise NoError("Quota exceeded", "OVERQUOTA")
+    complete = list(messages)
+    for position in uploads:
+        async with budget.uploads:
+            blob_id = await once(_upload, mail, account, contents[position])
+        complete[position] = replace(messages[position], blob_id=blob_id)
+    async with budget.writes:
+        for position, content in enumerate(contents):
+            if position not in uploads:
+                complete[position] = replace(messages[position], raw=bytes(content))
+        return await once(mail.append, account, complete, target)
+
+
+async def _upload(
+    mail: AsyncClient, account: str, content: SpooledMessage, **args: Unpack[WriteArgs]
+) -> str:
+    # Each attempt needs its own file, because an upload starts at the file's current position.
+    return await mail.upload(account, content.open(), **args)
 
 
 async def _append(connection: Connection, command: c.Append) -> str:
     mail, account = connection.mail, connection.account
     if len(command.messages) > APPENDED_MAX:
-        raise NoError(f"{APPENDED_MAX} messages at once are enough", "LIMIT")
+        raise NoError(f"Too many messages in one command: the limit is {APPENDED_MAX}", "LIMIT")
     target = command.mailbox
-    if target != folders.INBOX:  # the store knows that one by its role
+    if target != folders.INBOX:  # the store finds the INBOX by its role
         target = (await folders.find(mail, account, target, "TRYCREATE")).id
-    new: list[c.Appended] = []
-    for each in command.messages:
-        new.append(await joined(connection, each) if each.parts else each)
-        if sum(len(one.raw) for one in new) > APPENDED_MAX_BYTES:
-            raise NoError("These messages are too large together", "TOOBIG")
-    for each in new:
-        if len(each.raw) > connection.settings.message_max_bytes:
-            raise NoError("The message is too large", "TOOBIG")
-        if not each.raw:
-            raise NoError("An empty message cannot be kept", "CANNOT")
-    upload = sum(len(each.raw) for each in new) > _INLINE_MAX_BYTES
     messages = []
-    for each in new:
+    async for each in paced(command.messages):
         keywords, deleted = flags.kept(each.flags)
-        raw = without_nul(each.raw)
-        blob_id = ""
-        if upload:
-            blob_id, raw = await once(mail.upload, account, raw), b""
-        messages.append(NewMessage(raw, keywords, each.time, deleted, blob_id))
-    try:
-        made = await once(mail.append, account, messages, target)
-    except errors.MailboxNotFoundError:
-        raise NoError("There is no such mailbox", "TRYCREATE") from None
+        messages.append(NewMessage(keywords=keywords, internal_time=each.time, deleted=deleted))
+    with SpoolBudget().open() as spool:
+        contents = await _read_contents(connection, command, spool)
+        try:
+            made = await _store(connection, target, messages, contents)
+        except errors.MailboxNotFoundError:
+            raise NoError("Mailbox does not exist", "TRYCREATE") from None
     places = [each.memberships[0] for each in made]
     selected = connection.selected
     if selected and selected.key == (account, places[0].mailbox_id, places[0].uid_validity):
@@ -65,15 +124,21 @@ async def _append(connection: Connection, command: c.Append) -> str:
 
 
 async def _replace(connection: Connection, command: c.Replace) -> str:
-    """The old one goes once the new one is there: at worst both are."""
-    selected = connection.writable()
+    """Append the new message before the old one is expunged, so that a failure loses neither."""
+    mail, account, selected = connection.mail, connection.account, connection.writable()
     ranges = selected.find(command.numbers)
-    if uids.count(ranges) != 1:
-        raise BadError("One message can be replaced")
-    connection.out.untagged("OK ", await _append(connection, command.by))
-    selected.known = None  # there will be more news
+    if uids.count(ranges) > 1:
+        raise BadError("REPLACE takes a single message")
+    if not ranges:
+        raise NoError("The message to replace does not exist", "NONEXISTENT")
     [uid_set] = selected.uid_sets(ranges)
-    await once(connection.mail.expunge_messages, connection.account, uid_set)
+    # Another session may have replaced the same draft, which would then exist twice.
+    page = await mail.get_messages(account, uid_set, consistency=Consistency.LINEARIZABLE)
+    if not page.messages:
+        raise NoError("The message to replace has been expunged", "EXPUNGEISSUED")
+    connection.out.untagged("OK ", await _append(connection, command.by))
+    selected.known = None  # the expunge is a further change
+    await once(mail.expunge_messages, account, uid_set)
     return "Replaced"
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from mailraft.gateway.imap.grammar.fetch import FetchItem
-from mailraft.gateway.imap.grammar.scanner import Numbers
+from mailraft.gateway.imap.grammar.scanner import Numbers, Piece
 from mailraft.gateway.imap.grammar.search import Key
 
 
@@ -140,12 +140,16 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class Appended:
-    """One message of an APPEND. parts: of CATENATE (RFC 4469), bytes and URLs instead of `raw`."""
+    """One message of an APPEND.
 
-    raw: bytes
+    parts: its data, or the text and the URLs of CATENATE (RFC 4469). binary: whether any of it came
+    as a literal8 (RFC 3516).
+    """
+
+    parts: tuple[Piece | str, ...]
     flags: tuple[str, ...]
     time: datetime | None
-    parts: tuple[bytes | str, ...] = ()
+    binary: bool = False
 
 
 @dataclass(frozen=True, slots=True)

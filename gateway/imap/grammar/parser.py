@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import binascii
-import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import fetch_items
 from mailraft.gateway.imap.grammar.notify import notify
-from mailraft.gateway.imap.grammar.scanner import Scanner
+from mailraft.gateway.imap.grammar.scanner import TAG, Piece, Scanner
 from mailraft.gateway.imap.grammar.search import Key, search_key, take_charset
 
-_TAG = re.compile(rb"[^\x00-\x20\x7f-\xff(){%*\"\\+]{1,200}(?= |\Z)")
+# A longer command is parsed in a thread, because it may take tens of milliseconds.
+_INLINE_MAX_BYTES = 4_096
 MODSEQ_MAX = 2**63 - 1
 _SORT_KEYS = (
     *("ARRIVAL", "CC", "DATE", "FROM", "SIZE", "SUBJECT", "TO"),
@@ -22,15 +23,22 @@ _SORT_KEYS = (
 )
 
 
-def tag_of(pieces: list[bytes]) -> str:
+def tag_of(pieces: Sequence[Piece]) -> str:
     """The tag that a command begins with. Raises BadError."""
-    found = _TAG.match(pieces[0])
+    found = TAG.match(bytes(pieces[0]))
     if not found:
         raise BadError("A command begins with a tag")
     return found[0].decode("ascii")
 
 
-def parse(pieces: list[bytes], utf8: bool = False) -> c.Command:
+async def parse_paced(pieces: Sequence[Piece], utf8: bool = False) -> c.Command:
+    """Parse a command without blocking the event loop."""
+    if sum(len(piece) for piece in pieces if isinstance(piece, bytes)) <= _INLINE_MAX_BYTES:
+        return parse(pieces, utf8)
+    return await asyncio.to_thread(parse, pieces, utf8)
+
+
+def parse(pieces: Sequence[Piece], utf8: bool = False) -> c.Command:
     """The command behind the tag, or BadError. utf8: names of mailboxes come as UTF-8."""
     words = Scanner(pieces, utf8)
     words.expect(tag_of(pieces).upper().encode())
@@ -212,19 +220,29 @@ def _appended(words: Scanner) -> c.Appended:
         time = words.date_time()
         words.space()
     if words.skip(b"CATENATE "):
-        return c.Appended(b"", tuple(flags), time, tuple(words.listed(lambda: _part(words))))
+        parts = words.listed(lambda: _catenated(words))
+    else:
+        parts = [_message_data(words)]
+    binary = any(is_binary for _, is_binary in parts)
+    return c.Appended(tuple(part for part, _ in parts), tuple(flags), time, binary)
+
+
+def _catenated(words: Scanner) -> tuple[Piece | str, bool]:
+    if words.skip(b"URL "):
+        return words.text(), False
+    if not words.peek(b"UTF8 ("):
+        words.expect(b"TEXT ")
+    return _message_data(words)
+
+
+def _message_data(words: Scanner) -> tuple[Piece | str, bool]:
+    """Return the data and whether it is a literal8."""
     wrapped = words.skip(b"UTF8 (")  # RFC 6855 section 4
-    raw = words.string()
+    binary = words.peek(b"~")
+    data = words.message_data()
     if wrapped:
         words.expect(b")")
-    return c.Appended(raw, tuple(flags), time)
-
-
-def _part(words: Scanner) -> bytes | str:
-    if words.skip(b"URL "):
-        return words.text()
-    words.expect(b"TEXT ")
-    return words.string()
+    return data, binary
 
 
 def _search(words: Scanner, by_uid: bool) -> c.Command:

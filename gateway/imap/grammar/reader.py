@@ -1,4 +1,4 @@
-"""Commands off a connection, whole: lines with their literals, none longer than it may be."""
+"""Reads complete commands from a connection: lines and their literals, within limits."""
 
 from __future__ import annotations
 
@@ -6,108 +6,209 @@ import asyncio
 import re
 import zlib
 from collections.abc import Awaitable, Callable
+from typing import Any
 
-from mailraft.gateway.imap.errors import ByeError, NoError
+from mailraft.gateway.imap.errors import BadError, ByeError, ImapError, NoError
+from mailraft.gateway.imap.grammar.scanner import TAG, Piece
+from mailraft.gateway.pacing import Pacer
+from mailraft.gateway.spool import Spool, SpoolFullError
 from mailraft.wire import limits
 
+# A refused command is read to its end so that the connection survives. Beyond this size that is
+# not worth the traffic, and RFC 7888 section 4 allows BYE.
+DISCARD_MAX_BYTES = 1024 * 1024 * 1024
 _READ_BYTES = 64 * 1024
-_LITERAL = re.compile(rb"~?\{(\d{1,20})(\+?)\}\Z")
-_APPEND = re.compile(rb"[^ ]+ (?:UID )?(?:APPEND|REPLACE) ", re.IGNORECASE)
+_EDGE_BYTES = 256  # kept of each end of an overlong line: they hold the tag and a literal's size
+_LITERAL_COST_BYTES = 16  # counted against the line limit, so that empty literals are limited too
+_LITERAL = re.compile(rb"\{(\d{1,100})(\+?)\}\Z")
+_APPEND = re.compile(rb"[^ ]+ +(?:UID +)?(?:APPEND|REPLACE) ", re.IGNORECASE)
 
 
-class LiteralRefusedError(NoError):
-    """Nothing of the literal was sent: the connection goes on. tag: of the command."""
+class LiteralRefusedError(ImapError):
+    """A command exceeded a limit. None of it is left unread, so the connection stays usable."""
 
-    def __init__(self, tag: str, text: str) -> None:
-        super().__init__(text, "TOOBIG")
-        self.tag = tag
+    def __init__(self, tag: str, cause: ImapError) -> None:
+        super().__init__(cause.text, cause.code)
+        self.tag, self.word = tag, cause.word
 
 
 class CommandReader:
-    """Reads a StreamReader through a buffer of its own. Cancelled, it loses nothing."""
+    """Reads a StreamReader through its own buffer, so that a cancelled wait loses no data."""
 
     def __init__(self, stream: asyncio.StreamReader) -> None:
         self._stream = stream
         self._buffer = bytearray()
         self._inflate: zlib._Decompress | None = None
+        self._idle_s: float | None = None
+        self._pacer = Pacer()
 
     def decompress(self) -> None:
-        """What comes from now on."""
+        """Inflate all further input (RFC 4978)."""
         self._inflate = zlib.decompressobj(wbits=-zlib.MAX_WBITS)
 
     @property
     def pending(self) -> bool:
-        """Something came that was not asked for yet."""
+        """Whether there is input that has not been consumed."""
         return bool(self._buffer)
 
-    async def _more(self) -> None:
-        left = self._inflate.unconsumed_tail if self._inflate else b""
-        data = left or await self._stream.read(_READ_BYTES)
+    async def _fill(self) -> None:
+        if self._inflate is not None:
+            # Highly compressed input yields many buffers without a wait for the socket.
+            await self._pacer.checkpoint()
+            if self._inflate_into_buffer(self._inflate, self._inflate.unconsumed_tail):
+                return
+        async with asyncio.timeout(self._idle_s):
+            data = await self._stream.read(_READ_BYTES)
         if not data:
             raise EOFError
-        if self._inflate is not None:
-            # A little may stand for a lot: no more at once than without compression.
-            try:
-                data = self._inflate.decompress(data, _READ_BYTES)
-            except zlib.error:
-                raise ByeError("That is not compressed") from None
-            if self._inflate.eof:
-                raise EOFError
-        self._buffer += data
+        if self._inflate is None:
+            self._buffer += data
+        else:
+            self._inflate_into_buffer(self._inflate, self._inflate.unconsumed_tail + data)
+
+    def _inflate_into_buffer(self, inflate: zlib._Decompress, data: bytes) -> bool:
+        """Return whether there was output. zlib may hold some even when no input is left."""
+        try:
+            inflated = inflate.decompress(data, _READ_BYTES)
+        except zlib.error:
+            raise ByeError("Invalid compressed data") from None
+        if inflate.eof:
+            raise EOFError
+        self._buffer += inflated
+        return bool(inflated)
 
     async def ready(self) -> None:
-        """Waits until something came."""
+        """Wait until there is input."""
         while not self._buffer:
-            await self._more()
+            await self._fill()
 
     async def line(self, max_bytes: int) -> bytes:
-        """Without its end. Raises ByeError for a longer one, EOFError where the client went."""
-        seen = 0
-        while (end := self._buffer.find(b"\n", seen)) < 0:
-            seen = len(self._buffer)
-            if seen > max_bytes:
-                raise ByeError(f"A line may have {max_bytes} bytes", "TOOBIG")
-            await self._more()
-        if end > max_bytes:
-            raise ByeError(f"A line may have {max_bytes} bytes", "TOOBIG")
-        line = bytes(self._buffer[:end])
-        del self._buffer[: end + 1]
-        return line.removesuffix(b"\r")
+        """Return a line without its ending.
 
-    async def _bytes(self, count: int) -> bytes:
-        while len(self._buffer) < count:
-            await self._more()
-        data = bytes(memoryview(self._buffer)[:count])
-        del self._buffer[:count]
-        return data
+        A longer line is discarded and raises BadError. The end of the input raises EOFError.
+        """
+        line, too_long = await self._read_line(max_bytes)
+        if too_long:
+            raise _line_too_long(max_bytes)
+        return line
+
+    async def _read_line(self, max_bytes: int) -> tuple[bytes, bool]:
+        """Return a line and whether it is too long. The middle of such a line may be missing."""
+        searched = discarded = 0
+        while (end := self._buffer.find(b"\n", searched)) < 0:
+            if len(self._buffer) > max(max_bytes + 1, 2 * _EDGE_BYTES):
+                discarded += len(self._buffer) - 2 * _EDGE_BYTES
+                del self._buffer[_EDGE_BYTES:-_EDGE_BYTES]
+                if discarded > DISCARD_MAX_BYTES:
+                    raise ByeError("Line is too long", "TOOBIG")
+            searched = len(self._buffer)
+            await self._fill()
+        line = bytes(self._buffer[:end]).removesuffix(b"\r")
+        del self._buffer[: end + 1]
+        return line, bool(discarded) or len(line) > max_bytes
+
+    async def _read_chunk(self, max_bytes: int) -> bytes:
+        await self.ready()
+        chunk = bytes(self._buffer[:max_bytes])
+        del self._buffer[:max_bytes]
+        return chunk
+
+    async def _discard(self, size_bytes: int) -> None:
+        while size_bytes:
+            size_bytes -= len(await self._read_chunk(size_bytes))
+
+    async def _read_literal(self, size_bytes: int, spool: Spool | None) -> Piece:
+        """Consume the whole literal, even if the spool raises SpoolFullError."""
+        start = 0 if spool is None else len(spool)
+        data = bytearray()
+        while size_bytes:
+            chunk = await self._read_chunk(size_bytes)
+            size_bytes -= len(chunk)
+            if spool is None:
+                data += chunk
+                continue
+            try:
+                await spool.write(chunk)
+            except SpoolFullError:
+                spool.close()
+                await self._discard(size_bytes)
+                raise
+        return bytes(data) if spool is None else spool.extent_from(start)
 
     async def command(
         self,
         line_max_bytes: int,
         literals_max_bytes: int,
-        appended_max_bytes: int,
-        go_on: Callable[[], Awaitable[None]],
-    ) -> list[bytes]:
-        """A line, a literal, the line after it, and so on. go_on: asks the client for a literal.
+        message_max_bytes: int,
+        request_literal: Callable[[], Awaitable[None]],
+        *,
+        spool: Spool | None = None,
+        idle_s: float | None = None,
+    ) -> list[Any]:
+        """Return the pieces of a command: a line, a literal, the line after it, and so on.
 
-        One that is too large is refused before it is sent (LiteralRefusedError); a client that
-        does not wait for the answer (RFC 7888) is left (ByeError).
+        The literals of APPEND and REPLACE go to the spool. Each may have message_max_bytes, and all
+        together twice as much. Raises LiteralRefusedError for a command over a limit, and
+        TimeoutError if the client sends nothing for idle_s.
         """
-        pieces = [await self.line(line_max_bytes)]
-        left = appended_max_bytes if _APPEND.match(pieces[0]) else literals_max_bytes
-        line_left = line_max_bytes - len(pieces[0])
-        while literal := _LITERAL.search(pieces[-1]):
-            size = int(literal[1])
-            if size > (most := min(left, limits.UPLOAD_MAX_BYTES)):
-                text = f"{size} bytes are too many here: {most} would do"
-                if literal[2]:
-                    raise ByeError(text, "TOOBIG")
-                tag = pieces[0].partition(b" ")[0].decode("ascii", "replace")
-                raise LiteralRefusedError(tag, text)
-            left -= size
-            if not literal[2]:
-                await go_on()
-            pieces.append(await self._bytes(size))
-            pieces.append(await self.line(max(line_left, 0)))
-            line_left -= len(pieces[-1]) + 16  # so that empty literals end too
-        return pieces
+        self._idle_s = idle_s
+        pieces: list[Piece] = []
+        try:
+            line, too_long = await self._read_line(line_max_bytes)
+            first_line, line_left = line, line_max_bytes
+            each_max = left = literals_max_bytes
+            if _APPEND.match(line):
+                each_max = min(message_max_bytes, limits.UPLOAD_MAX_BYTES)
+                left = 2 * each_max
+            else:
+                spool = None
+            while not too_long:
+                pieces.append(line)
+                literal = _literal_at_end(line)
+                if literal is None:
+                    return pieces
+                size, synchronizing = literal
+                if size > (allowed := min(left, each_max)):
+                    text = f"Literal of {size} bytes is too large: the limit is {allowed} bytes"
+                    raise await self._refuse(first_line, line, NoError(text, "TOOBIG"))
+                left -= size
+                line_left -= len(line) + _LITERAL_COST_BYTES
+                if synchronizing:
+                    await request_literal()
+                try:
+                    pieces.append(await self._read_literal(size, spool))
+                except SpoolFullError as error:
+                    line, _ = await self._read_line(0)
+                    cause = NoError(f"Try again later: {error}", "UNAVAILABLE")
+                    raise await self._refuse(first_line, line, cause) from None
+                await self._pacer.checkpoint()
+                line, too_long = await self._read_line(line_left)
+            raise await self._refuse(first_line, line, _line_too_long(line_max_bytes))
+        finally:
+            self._idle_s = None
+
+    async def _refuse(self, first_line: bytes, line: bytes, cause: ImapError) -> ImapError:
+        """Discard what the client sends after `line` without waiting, and return the error.
+
+        Otherwise the content of a non-synchronizing literal would be executed as commands.
+        """
+        discarded = 0
+        while (literal := _literal_at_end(line)) and not literal[1]:
+            discarded += len(line) + literal[0]
+            if discarded > DISCARD_MAX_BYTES:
+                return ByeError(cause.text, cause.code)
+            await self._discard(literal[0])
+            await self._pacer.checkpoint()
+            line, _ = await self._read_line(0)
+        tag = TAG.match(first_line)
+        return LiteralRefusedError(tag[0].decode("ascii") if tag else "*", cause)
+
+
+def _literal_at_end(line: bytes) -> tuple[int, bool] | None:
+    """Return the size of the literal that follows a line, and whether it is synchronizing."""
+    found = _LITERAL.search(line[-_EDGE_BYTES:]) if line.endswith(b"}") else None
+    return (int(found[1]), not found[2]) if found else None
+
+
+def _line_too_long(max_bytes: int) -> BadError:
+    return BadError(f"Line is too long: the limit is {max_bytes} bytes", "TOOBIG")

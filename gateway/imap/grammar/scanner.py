@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta, timezone
 from typing import TypeVar
 
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import utf7
+from mailraft.gateway.spool import Extent
 
 T = TypeVar("T")
+Piece = bytes | Extent
+"""A line or a literal of a command. Only the literals of APPEND and REPLACE are extents."""
+
+TAG = re.compile(rb"[^\x00-\x20\x7f-\xff(){%*\"\\+]{1,200}(?= |\Z)")
+SPOOLED_STRINGS_MAX_BYTES = 256 * 1024  # of the mailbox name and the URLs of one APPEND
 STAR = 2**32  # the largest number in use, whatever it is: above all that can be written
 LIST_MAX = 10_000
 NOBODYS = "\0"  # stands for names that cannot be: there is no such mailbox, and none is made
@@ -41,13 +47,11 @@ class Numbers:
 class Scanner:
     """Walks through the pieces that CommandReader brings. Everything raises BadError."""
 
-    def __init__(self, pieces: list[bytes], utf8: bool = False) -> None:
+    def __init__(self, pieces: Sequence[Piece], utf8: bool = False) -> None:
         self._pieces, self._piece, self._at = pieces, 0, 0
+        self._line = bytes(pieces[0])
         self._utf8 = utf8
-
-    @property
-    def _line(self) -> bytes:
-        return self._pieces[self._piece]
+        self._spooled_bytes = 0
 
     @property
     def at_end(self) -> bool:
@@ -110,12 +114,27 @@ class Scanner:
         if quoted := _QUOTED.match(self._line, self._at):
             self._at = quoted.end()
             return re.sub(rb"\\(.)", rb"\1", quoted[1])
-        if _LITERAL.match(self._line, self._at) and self._piece + 2 < len(self._pieces):
-            self._piece, self._at = self._piece + 2, 0
-            return self._pieces[self._piece - 1]
+        if (literal := self._literal()) is not None:
+            if isinstance(literal, Extent):
+                self._spooled_bytes += len(literal)
+                if self._spooled_bytes > SPOOLED_STRINGS_MAX_BYTES:
+                    raise BadError("String is too long", "TOOBIG")
+            return bytes(literal)
         if bare is None:
             raise BadError("Expected a string")
         return self._match(bare, "a string")
+
+    def message_data(self) -> Piece:
+        """Return a string without reading it from the spool."""
+        literal = self._literal()
+        return self.string() if literal is None else literal
+
+    def _literal(self) -> Piece | None:
+        if not _LITERAL.match(self._line, self._at) or self._piece + 2 >= len(self._pieces):
+            return None
+        self._piece, self._at = self._piece + 2, 0
+        self._line = bytes(self._pieces[self._piece])
+        return self._pieces[self._piece - 1]
 
     def astring(self) -> bytes:
         """A string that may come without quotes."""
@@ -144,7 +163,7 @@ class Scanner:
                 name = utf7.decode(name) if name.isascii() else name
             except ValueError:
                 name = NOBODYS
-        return "INBOX" + name[5:] if re.match(r"inbox(/|\Z)", name, re.IGNORECASE) else name
+        return normalize_inbox(name)
 
     def listed(self, one: Callable[[], T], empty: bool = False) -> list[T]:
         """(one one one)."""
@@ -197,6 +216,12 @@ class Scanner:
             return datetime(day.year, day.month, day.day, *clock, tzinfo=timezone(offset))
         except ValueError:
             raise BadError("There is no such time") from None
+
+
+def normalize_inbox(name: str) -> str:
+    """Return a mailbox name with a leading INBOX in upper case."""
+    is_inbox = re.match(r"inbox(/|\Z)", name, re.IGNORECASE | re.ASCII)
+    return "INBOX" + name[5:] if is_inbox else name
 
 
 def _decoded(raw: bytes) -> str:

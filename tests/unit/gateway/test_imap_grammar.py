@@ -103,14 +103,14 @@ async def test_a_literal_is_a_part_of_its_command() -> None:
 
 async def test_what_is_too_large_is_refused_before_it_is_read() -> None:
     """10 GB cost nothing, and the client is told why."""
-    with pytest.raises(LiteralRefusedError, match="too many"):
+    with pytest.raises(LiteralRefusedError, match="too large"):
         await read(b"a1 APPEND INBOX {10000000000}\r\n")
-    with pytest.raises(ByeError, match="too many"):
+    with pytest.raises(ByeError, match="too large"):
         await read(b"a1 APPEND INBOX {10000000000+}\r\n")
-    with pytest.raises(ByeError, match="1000 bytes"):
-        await read(b"a" * 2000)
-    with pytest.raises(ByeError, match="bytes"):
-        await read(b"a1 LOGIN " + b"{0+}\r\n " * 1000)
+    with pytest.raises(LiteralRefusedError, match="1000 bytes"):
+        await read(b"a" * 2000 + b"\r\n")
+    with pytest.raises(LiteralRefusedError, match="1000 bytes"):
+        await read(b"a1 LOGIN " + b"{0+}\r\n " * 1000 + b"\r\n")
 
 
 def test_near_commands_never_do_harm() -> None:

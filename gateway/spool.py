@@ -1,0 +1,231 @@
+"""Buffers incoming messages, for LMTP and APPEND alike, under one memory budget per gateway.
+
+The store needs the size and the SHA-256 of a message before its first byte, so a message is
+received completely before it is written. What does not fit in memory goes to an unlinked temporary
+file. A sender therefore never waits for memory, and holds no shared slot while the gateway waits
+for its data: senders cannot deadlock, and a slow one delays nobody else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import logging
+import os
+import tempfile
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import TYPE_CHECKING, BinaryIO, Final, Self
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
+log = logging.getLogger(__name__)
+
+MIB: Final = 1024 * 1024
+MEMORY_MAX_BYTES: Final = 128 * MIB  # of all spools together
+BUFFER_MAX_BYTES: Final = MIB  # of one spool
+TOTAL_MAX_BYTES: Final = 8192 * MIB  # in memory and in files
+ACCOUNT_MAX_BYTES: Final = 2048 * MIB  # so that one IMAP user cannot use up the total
+WRITES_MAX: Final = 32
+UPLOADS_MAX: Final = 8  # a node accepts 16 at a time from all gateways
+
+
+class SpoolFullError(Exception):
+    """The gateway cannot buffer more data now. The sender should retry later."""
+
+
+class SpoolBudget:
+    """The resources that all incoming messages of a gateway share.
+
+    A caller holds `writes` while it sends a small message to the store, and `uploads` while it
+    streams a large one. It never holds both, and neither while it waits for a client.
+    """
+
+    def __init__(
+        self,
+        writes_max: int = WRITES_MAX,
+        memory_max_bytes: int = MEMORY_MAX_BYTES,
+        total_max_bytes: int = TOTAL_MAX_BYTES,
+        account_max_bytes: int = ACCOUNT_MAX_BYTES,
+    ) -> None:
+        self.writes = asyncio.Semaphore(writes_max)
+        self.uploads = asyncio.Semaphore(min(writes_max, UPLOADS_MAX))
+        self.memory_max_bytes = memory_max_bytes
+        self.memory_bytes = self.total_bytes = 0
+        self._total_max_bytes, self._account_max_bytes = total_max_bytes, account_max_bytes
+        self._account_bytes: Counter[str] = Counter()
+
+    def open(self, account: str = "") -> Spool:
+        """Return an empty spool, which the caller must close. LMTP passes no account."""
+        return Spool(self, account)
+
+    def reserve(self, account: str, size_bytes: int) -> None:
+        """Count spooled bytes against the limits, or raise SpoolFullError."""
+        if self.total_bytes + size_bytes > self._total_max_bytes:
+            raise SpoolFullError("too much mail is being received at once")
+        if account:
+            if self._account_bytes[account] + size_bytes > self._account_max_bytes:
+                raise SpoolFullError("this account is uploading too much mail at once")
+            self._account_bytes[account] += size_bytes
+        self.total_bytes += size_bytes
+
+    def release(self, account: str, size_bytes: int) -> None:
+        """Undo `reserve`."""
+        self.total_bytes -= size_bytes
+        if account:
+            self._account_bytes[account] -= size_bytes
+            if not self._account_bytes[account]:
+                del self._account_bytes[account]
+
+
+class Spool:
+    """The data of one LMTP transaction or one IMAP command: a file, followed by a buffer."""
+
+    def __init__(self, budget: SpoolBudget, account: str) -> None:
+        self._budget, self._account = budget, account
+        self._buffer = bytearray()
+        self._file: BinaryIO | None = None
+        self._file_bytes = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __len__(self) -> int:
+        return self._file_bytes + len(self._buffer)
+
+    async def write(self, data: bytes) -> None:
+        """Append data. After a SpoolFullError the spool can only be closed."""
+        budget = self._budget
+        budget.reserve(self._account, len(data))
+        budget.memory_bytes += len(data)
+        self._buffer += data
+        over_budget = budget.memory_bytes > budget.memory_max_bytes
+        if not over_budget and len(self._buffer) <= BUFFER_MAX_BYTES:
+            return
+        try:
+            if self._file is None:
+                self._file = tempfile.TemporaryFile(prefix="mailraft-")  # noqa: SIM115
+            await asyncio.to_thread(_append_to, self._file, self._buffer)
+        except OSError as error:
+            # On a read-only file system, messages are still accepted as long as they fit in memory.
+            if self._file is not None or over_budget:
+                log.warning("cannot buffer a message in a temporary file (see TMPDIR): %s", error)
+                raise SpoolFullError("cannot write a temporary file") from error
+        else:
+            budget.memory_bytes -= len(self._buffer)
+            self._file_bytes += len(self._buffer)
+            self._buffer = bytearray()
+
+    def extent_from(self, offset: int) -> Extent:
+        """Return what was written since the spool had this length."""
+        return Extent(self, offset, len(self) - offset)
+
+    def read(self, offset: int, size_bytes: int) -> bytes:
+        """Return a range of the data."""
+        data = b""
+        if self._file is not None and offset < self._file_bytes:
+            data = os.pread(self._file.fileno(), min(size_bytes, self._file_bytes - offset), offset)
+        start = max(offset - self._file_bytes, 0)
+        return data + self._buffer[start : start + size_bytes - len(data)]
+
+    def close(self) -> None:
+        """Discard the data and return its share of the budget."""
+        self._budget.release(self._account, len(self))
+        self._budget.memory_bytes -= len(self._buffer)
+        file, self._file, self._file_bytes, self._buffer = self._file, None, 0, bytearray()
+        if file is not None:
+            # Freeing the pages of a large file takes tens of milliseconds.
+            asyncio.get_running_loop().run_in_executor(None, _discard, file)
+
+
+def _append_to(file: BinaryIO, data: bytearray) -> None:
+    file.write(data)
+    file.flush()
+
+
+def _discard(file: BinaryIO) -> None:
+    try:
+        file.close()
+    except OSError as error:  # closing repeats a write that has already failed
+        log.debug("cannot close a temporary file: %s", error)
+
+
+@dataclass(frozen=True, slots=True)
+class Extent:
+    """A range of a spool. It is valid until the spool is closed."""
+
+    spool: Spool
+    offset: int
+    size_bytes: int
+
+    def __len__(self) -> int:
+        return self.size_bytes
+
+    def __bytes__(self) -> bytes:
+        return self.spool.read(self.offset, self.size_bytes)
+
+
+class SpooledMessage:
+    """A message that consists of extents and short byte strings."""
+
+    def __init__(self, segments: Iterable[bytes | Extent]) -> None:
+        self._segments = list(segments)
+        self._starts = [0, *accumulate(map(len, self._segments))]
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def __bytes__(self) -> bytes:
+        return self.read(0, len(self))
+
+    def read(self, offset: int, size_bytes: int) -> bytes:
+        """Return a range of the message, which is shorter than requested at the end."""
+        return b"".join(map(bytes, self.segments(offset, offset + size_bytes)))
+
+    def segments(self, start: int, end: int) -> list[bytes | Extent]:
+        """Return the segments that make up a range, without reading them."""
+        end = min(end, len(self))
+        found: list[bytes | Extent] = []
+        while start < end:
+            index = bisect_right(self._starts, start) - 1
+            segment, skipped = self._segments[index], start - self._starts[index]
+            count = min(end - start, len(segment) - skipped)
+            if isinstance(segment, Extent):
+                found.append(Extent(segment.spool, segment.offset + skipped, count))
+            else:
+                found.append(segment[skipped : skipped + count])
+            start += count
+        return found
+
+    def open(self) -> BinaryIO:
+        """Return the message as a seekable file, which AsyncClient.upload reads in chunks."""
+        return io.BufferedReader(_MessageFile(self))
+
+
+class _MessageFile(io.RawIOBase):
+    def __init__(self, message: SpooledMessage) -> None:
+        self._message, self._position = message, 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset + (0, self._position, len(self._message))[whence]
+        return self._position
+
+    def readinto(self, buffer: WriteableBuffer) -> int:
+        with memoryview(buffer) as view:
+            data = self._message.read(self._position, len(view))
+            view[: len(data)] = data
+        self._position += len(data)
+        return len(data)
