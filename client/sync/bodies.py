@@ -120,7 +120,8 @@ class Bodies(Base):
         and NewMessage.blob_id of this account, for 24 hours or as long as a message refers to it.
         deadline_s: of the whole, by default 300. Raises MessageTooLargeError, OverQuotaError.
         """
-        options = self._write_options(args)
+        self._check_before_write(account_id, args)
+        options = self._write_options(args, account_id)
         upload = content.Upload(account_id, data, calls.request_id(args), options)
         end_s = time.monotonic() + args.get("deadline_s", STREAM_DEADLINE_S)
         self._transport.apart(upload.measure)
