@@ -2,14 +2,34 @@
 # Installs what a node, a router and the command line need into a new virtual environment, exactly
 # what requirements.lock says: deploy/install.sh FOLDER [EXTRA...]; extras: node cli by default,
 # "router cli" leaves RocksDB and Raft out.
+#
+# The units run /opt/mailraft, which an upgrade points to another release. It must therefore be a
+# symbolic link: `ln -sfn` on a directory succeeds and leaves the old release in use.
 set -eu
 [ $# -ge 1 ] || { echo "usage: deploy/install.sh FOLDER [EXTRA...]" >&2; exit 2; }
-folder=$1
+folder=${1%/}
 shift
 [ $# -ge 1 ] || set -- node cli
 cd "$(dirname "$0")/.."
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
+
+create_link=
+link=$(dirname "$folder")/mailraft
+if [ -L "$folder" ]; then
+    echo "error: $folder is a link to an installed release; install into $folder-VERSION" >&2
+    exit 2
+fi
+if [ "${folder##*/}" = mailraft ] && [ ! -e "$folder" ]; then
+    folder=$link-$(sed -n 's/^version = "\(.*\)"$/\1/p' pyproject.toml)
+    create_link=yes
+elif [ "${folder##*/}" != mailraft ] && [ ! -L "$link" ] && [ -f "$link/pyvenv.cfg" ]; then
+    case ${folder##*/} in mailraft-*)
+        mv -T "$link" "$link-previous"
+        ln -sT mailraft-previous "$link"
+        echo "moved the installed release to $link-previous; $link is now a link to it"
+    esac
+fi
 
 "${PYTHON:-python3}" -m venv "$folder"
 pip() { "$folder/bin/python" -m pip --quiet --disable-pip-version-check "$@"; }
@@ -22,3 +42,6 @@ rm -rf build/lib* build/bdist.* # what an older build left would get into the wh
 pip wheel --no-deps --no-build-isolation --wheel-dir "$work" .
 pip install --no-deps "$work"/mailraft-*.whl
 "$folder/bin/mailraft" version
+if [ -n "$create_link" ]; then
+    ln -sT "${folder##*/}" "$link"
+fi
