@@ -14,18 +14,23 @@ from typing import Any, Final
 
 from prometheus_client import REGISTRY, CollectorRegistry
 
-from mailraft.client import AsyncClient, Consistency
+from mailraft.client import AsyncClient
 from mailraft.gateway.addresses import Addresses
 from mailraft.gateway.imap.server import ImapServer
-from mailraft.gateway.imap.settings import CACHE_BYTES, ImapSettings
+from mailraft.gateway.imap.settings import (
+    CACHE_BYTES,
+    CONNECTIONS_PER_ADDRESS_MAX,
+    CONNECTIONS_PER_USER_MAX,
+    ImapSettings,
+)
 from mailraft.gateway.lmtp import Lmtp
 from mailraft.gateway.logins import Attempt, Logins
 from mailraft.gateway.metrics import GatewayMetrics
 from mailraft.gateway.postfix.maps import Maps
 from mailraft.gateway.postfix.sasl import Sasl
+from mailraft.gateway.readiness import Readiness
 from mailraft.gateway.stream import hang_up
 from mailraft.gateway.tls import ServerTls
-from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +61,9 @@ class GatewayOptions:
     tls: ServerTls | None = None
     plain_login: bool = False  # passwords may come without TLS
     imap_cache_bytes: int = CACHE_BYTES
+    imap_connections_per_user_max: int = CONNECTIONS_PER_USER_MAX
+    imap_connections_per_address_max: int = CONNECTIONS_PER_ADDRESS_MAX
+    default_mailboxes: bool = False
     postfix_maps: str = ""
     postfix_sasl: str = ""
     imap_connections_max: int = 10_000  # one watch takes as many accounts
@@ -74,19 +82,26 @@ class Gateway:
         # Counted apart: whoever fills the doors for IMAP must not keep mail out.
         self._programs: set[asyncio.Task[None]] = set()
         self._mail_servers: set[asyncio.Task[None]] = set()
-        self._missing = "it was not asked yet"
-        self._looking: asyncio.Task[None] | None = None
+        self._readiness = Readiness(mail)
+        self._monitoring: asyncio.Task[None] | None = None
         self._imap: ImapServer | None = None
         self._metrics = GatewayMetrics(options.registry)
 
     async def start(self) -> Mapping[str, str]:
         """Open the doors; where each is. Raises OSError where an address is taken."""
         options, opened = self._options, dict[str, str]()
-        self._looking = asyncio.create_task(self._look())
+        self._monitoring = asyncio.create_task(self._monitor())
         addresses = Addresses(self._mail, options.domains)
         logins = Logins(self._mail, addresses, self._record)
         tls = options.tls.context if options.tls is not None else None
-        settings = ImapSettings(tls, options.plain_login, cache_bytes=options.imap_cache_bytes)
+        settings = ImapSettings(
+            tls,
+            options.plain_login,
+            cache_bytes=options.imap_cache_bytes,
+            default_mailboxes=options.default_mailboxes,
+            connections_per_user_max=options.imap_connections_per_user_max,
+            connections_per_address_max=options.imap_connections_per_address_max,
+        )
         imap = ImapServer(self._mail, logins, settings, self._metrics)
         self._imap = imap
         if options.imaps and tls is not None:
@@ -107,32 +122,24 @@ class Gateway:
 
     def checks(self) -> Mapping[str, str]:
         """What must hold for it to be of use, and why it does not; empty: it does."""
-        return {"cluster": self._missing}
+        return {"cluster": self._readiness.failure}
 
     def _record(self, attempt: Attempt) -> None:
         self._metrics.logins.labels(attempt.door, attempt.outcome).inc()
         self._options.audit(attempt)
 
-    async def _look(self) -> None:
-        """Ask the cluster, again and again, whether it is there."""
+    async def _monitor(self) -> None:
+        """Keep the readiness of the gateway and its TLS certificate up to date."""
         while True:
-            try:
-                # Any answer will do. The map would not: the client has that by itself.
-                with suppress(errors.NotFoundError, errors.PermissionDeniedError):
-                    await self._mail.get_account(
-                        "postmaster", consistency=Consistency.LOCAL, deadline_s=LOOK_S
-                    )
-                self._missing = ""
-            except errors.MailraftError as error:
-                self._missing = error.message or error.name
             if self._options.tls is not None:
                 self._options.tls.renew()
+            await self._readiness.probe(LOOK_S)
             await asyncio.sleep(LOOK_S)
 
     async def stop(self, grace_s: float) -> None:
         """Take no more connections, and end those that are open: idle ones at the deadline."""
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._monitoring is not None:
+            self._monitoring.cancel()
         for server in self._servers:
             server.close()
         if tasks := self._programs | self._mail_servers:

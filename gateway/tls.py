@@ -1,4 +1,4 @@
-"""What mail programs see of this host: a certificate that they know the authority of."""
+"""The TLS certificate that the gateway presents to mail clients."""
 
 from __future__ import annotations
 
@@ -10,25 +10,36 @@ log = logging.getLogger(__name__)
 
 
 class ServerTls:
-    """A certificate with those above it, and its key, as PEM. Raises OSError, ssl.SSLError."""
+    """Serves a PEM certificate chain and its key, and follows their renewal. Raises OSError."""
 
     def __init__(self, certificate: Path, key: Path) -> None:
         self._files = certificate, key
-        self.context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        self._read_at = self._changed_at()
-        self.context.load_cert_chain(certificate, key)
+        self._loaded_stamp = self._stamp()
+        self._current = self._load()
+        # Listeners keep this context. OpenSSL holds one certificate per key type, so loading a
+        # renewed certificate into it could leave the old one in use. Each handshake therefore
+        # switches to the current context; the callback also runs for clients that send no SNI.
+        self.context = self._load()
+        self.context.sni_callback = self._use_current
 
     def renew(self) -> None:
-        """Read both again if they were replaced: gateways live longer than certificates."""
+        """Load the files again if they have changed. The old certificate stays if that fails."""
         try:
-            changed_at = self._changed_at()
-            if changed_at != self._read_at:
-                # Tried aside first: a new certificate beside the old key would leave none.
-                ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(*self._files)
-                self.context.load_cert_chain(*self._files)
-                self._read_at = changed_at
-        except (OSError, ssl.SSLError) as error:  # half written, perhaps
+            stamp = self._stamp()
+            if stamp != self._loaded_stamp:
+                self._current, self._loaded_stamp = self._load(), stamp
+                log.info("loaded the renewed certificate %s", self._files[0])
+        except OSError as error:  # only one of the files may have been replaced so far
             log.warning("the new certificate %s cannot be read yet: %s", self._files[0], error)
 
-    def _changed_at(self) -> tuple[int, ...]:
-        return tuple(file.stat().st_mtime_ns for file in self._files)
+    def _use_current(self, session: ssl.SSLObject, _name: str | None, _: ssl.SSLContext) -> None:
+        session.context = self._current
+
+    def _load(self) -> ssl.SSLContext:
+        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        context.load_cert_chain(*self._files)
+        return context
+
+    def _stamp(self) -> list[tuple[int, int, int]]:
+        stats = [file.stat() for file in self._files]
+        return [(each.st_ino, each.st_mtime_ns, each.st_ctime_ns) for each in stats]

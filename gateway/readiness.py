@@ -1,0 +1,50 @@
+"""Determines whether the store answers the gateway, for /readyz and the log."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+from mailraft.client import AsyncClient, Consistency
+from mailraft.wire import errors
+
+log = logging.getLogger(__name__)
+
+# The accounts need not exist. Several names reach several shards, so that one shard without a
+# leader does not take every gateway out of its load balancer.
+_PROBE_ACCOUNTS: Final = ("postmaster", "hostmaster", "webmaster", "abuse")
+
+
+class Readiness:
+    """Holds the result of the last probe. `failure` is empty while the store answers."""
+
+    def __init__(self, mail: AsyncClient) -> None:
+        self._mail = mail
+        self._logged_reason = ""
+        self.failure = "the store has not answered yet"
+
+    async def probe(self, deadline_s: float) -> None:
+        """Send a few reads to the store, and log each change of the result."""
+        results = await asyncio.gather(*(self._read(name, deadline_s) for name in _PROBE_ACCOUNTS))
+        error = None if None in results else results[0]
+        reason = "" if error is None else type(error).__name__
+        self.failure = "" if error is None else f"the store does not answer: {error} ({reason})"
+        if reason != self._logged_reason:
+            if reason:
+                log.warning("not ready: %s", self.failure)
+            else:
+                log.info("ready: the store answers again")
+        self._logged_reason = reason
+
+    async def _read(self, account: str, deadline_s: float) -> Exception | None:
+        try:
+            # A replica without a quorum would still answer a local read, but serve no IMAP command.
+            await self._mail.get_account(
+                account, consistency=Consistency.LINEARIZABLE, deadline_s=deadline_s
+            )
+        except (errors.AccountNotFoundError, errors.AccountNotAllowedError):
+            return None
+        except (errors.MailraftError, OSError) as error:
+            return error
+        return None
