@@ -98,6 +98,13 @@ class FileError(ClusterError):
     reason = "BAD_FILE"
 
 
+class ListenError(ClusterError):
+    """An address cannot be bound. The cause may be temporary, so systemd must retry the start."""
+
+    exit_code = ExitCode.UNAVAILABLE
+    reason = "CANNOT_LISTEN"
+
+
 class NotReadyError(ClusterError):
     """A process ended early, or the cluster did not get ready in time."""
 

@@ -1,7 +1,7 @@
 """TLS, on by default and built here only; and the options of every channel and server.
 
     CERTS/ca.pem              signs all of them
-    CERTS/<name>.pem, .key    node-1, node-2, ..., router, client, admin
+    CERTS/<name>.pem, .key    node-1, node-2, ..., router, gateway, client, admin
 
 Certificates name "mailraft", localhost and 127.0.0.1, so that a node can move to another address:
 who is trusted is decided by the authority that signed, not by host names.

@@ -47,6 +47,7 @@ _OTHERS = {
     "client": Role.SERVICE,
     "admin": Role.OPERATOR,
     "auditor": Role.AUDITOR,
+    "gateway": Role.GATEWAY,
 }
 # What every certificate is valid for, so that a cluster on one machine needs no settings.
 DEFAULT_HOSTS = ("localhost", "127.0.0.1", "::1", "mailraft")
@@ -106,7 +107,10 @@ def ensure(
         authority = _make_authority()
         _write(folder, CA_NAME, authority)
         made.append(CA_NAME)
-    for name, role in names:
+    for name, wanted_role in names:
+        # Before the gateway role existed, "gateway" was a natural name for a service certificate.
+        keeps_role = wanted_role is Role.GATEWAY and role_in(folder, name) is Role.SERVICE
+        role = Role.SERVICE if keeps_role else wanted_role
         if _usable(folder, name, role, hosts, authority):
             continue
         kept_hosts, accounts = _kept(folder, name)
@@ -119,6 +123,12 @@ def ensure(
         issue(folder, name, role, hosts=[*kept_hosts, *hosts], accounts=accounts)
         made.append(name)
     return made
+
+
+def role_in(folder: Path, name: str) -> Role | None:
+    """Return the role of a certificate, or None if it is missing. Raises CertificateError."""
+    path = folder / f"{name}.pem"
+    return role_of(_info(path).role) if path.is_file() else None
 
 
 def _kept(folder: Path, name: str) -> tuple[tuple[str, ...], tuple[str, ...]]:

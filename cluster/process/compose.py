@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 import structlog
 
 from mailraft.cluster.certs import authority
-from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError
+from mailraft.cluster.errors import ClusterError, ExitCode, ListenError, SettingsError
 from mailraft.cluster.process import logs
 from mailraft.cluster.process.settings import (
     GatewaySettings,
@@ -30,6 +30,7 @@ from mailraft.cluster.topology import mapfile
 from mailraft.cluster.topology.maps import ClusterMaps
 from mailraft.wire import tracing
 from mailraft.wire.credentials import AnyCredentials, CannotListenError, Credentials, Insecure
+from mailraft.wire.server.access import Role
 from mailraft.wire.server.callers import CallerLimits
 
 if TYPE_CHECKING:
@@ -81,8 +82,9 @@ def run_gateway(settings: GatewaySettings) -> int:
     key = _configure_logs(settings, process="gateway")
     from mailraft.cluster.process.gateway import GatewayProcess
 
-    credentials_of(settings, "client")  # names what is missing
-    return _run(_serve(lambda: GatewayProcess(settings, key), settings))
+    certificate = gateway_certificate(settings)
+    credentials_of(settings, certificate)  # names what is missing
+    return _run(_serve(lambda: GatewayProcess(settings, certificate, key), settings))
 
 
 def _configure_logs(settings: ProcessSettings, **context: str | int) -> bytes:
@@ -121,6 +123,18 @@ def credentials_of(settings: ProcessSettings, default_name: str) -> AnyCredentia
             )
     authority.check(folder, name)
     return Credentials(folder, name)
+
+
+def gateway_certificate(settings: GatewaySettings) -> str:
+    """Return the name of the certificate that a gateway presents to the cluster.
+
+    Installations from before the gateway role have only `client`, and keep using it.
+    """
+    if settings.certificate or settings.insecure or settings.certs_folder is None:
+        return settings.certificate or "gateway"
+    folder = settings.certs_folder
+    has_own = authority.role_in(folder, "gateway") is Role.GATEWAY
+    return "client" if not has_own and (folder / "client.pem").exists() else "gateway"
 
 
 def caller_limits(settings: ServerSettings) -> CallerLimits:
@@ -288,10 +302,10 @@ async def _probes(
         return
     from mailraft.cluster.process.probes import Probes
 
-    names = {RouterSettings: "router", GatewaySettings: "client"}
-    default_name = (
-        f"node-{settings.node}" if isinstance(settings, NodeSettings) else names[type(settings)]
-    )
+    if isinstance(settings, GatewaySettings):
+        default_name = gateway_certificate(settings)
+    else:
+        default_name = f"node-{settings.node}" if isinstance(settings, NodeSettings) else "router"
     probes = Probes(checks)
     try:
         await probes.start(address, credentials_of(settings, default_name))
@@ -325,10 +339,9 @@ async def _stop(server: Server, settings: ProcessSettings) -> bool:
     return True
 
 
-def _cannot_listen(name: str, address: str, why: str | None = None) -> SettingsError:
-    return SettingsError(
-        f"bad setting {name}: cannot listen at {address}: {why or 'the port is taken'}"
-    )
+def _cannot_listen(name: str, address: str, why: str | None = None) -> ListenError:
+    why = why or "the port is in use, or this host does not have the address"
+    return ListenError(f"{name}: cannot listen at {address}: {why}")
 
 
 def _run(main: Coroutine[Any, Any, int]) -> int:

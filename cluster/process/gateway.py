@@ -24,14 +24,14 @@ _REFUSED = {"ok": "", "wrong": "wrong name or password", "limited": "too many wr
 class GatewayProcess:
     """Implements compose.Server. log_key: of the hash that stands for an account in the log."""
 
-    def __init__(self, settings: GatewaySettings, log_key: bytes) -> None:
+    def __init__(self, settings: GatewaySettings, certificate: str, log_key: bytes) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._audit = AuditLog(settings.audit_file)
         self._log_key = None if settings.audit_file else log_key
         self._mail = AsyncClient(
             [each.strip() for each in settings.server.split(",")],
             certs=settings.certs_folder,
-            name=settings.certificate or "client",
+            name=certificate,
             insecure=settings.insecure,
             deadline_s=DEADLINE_S,
         )
@@ -49,6 +49,9 @@ class GatewayProcess:
             postfix_sasl=settings.postfix_sasl_address,
             connections_max=settings.connections_max,
             imap_connections_max=settings.imap_connections_max,
+            imap_connections_per_user_max=settings.imap_connections_per_user_max,
+            imap_connections_per_address_max=settings.imap_connections_per_address_max,
+            default_mailboxes=settings.default_mailboxes,
             mails_max=settings.mails_max,
             audit=self._record,
         )

@@ -17,6 +17,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import NameOID
 
+from mailraft.cluster.certs import authority
 from mailraft.cluster.errors import ClusterError, SettingsError
 from mailraft.cluster.process import compose
 from mailraft.cluster.process.settings import (
@@ -31,9 +32,13 @@ from mailraft.cluster.topology import mapfile, maps
 from mailraft.cluster.topology.addresses import split_address
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import TARGET_NAME, Credentials
+from mailraft.wire.server.access import Role
 
 # In the environment of who uses the command line.
 OF_COMMANDS = {"server", "certs"}
+# systemd creates this directory only while the gateway's unit runs (RuntimeDirectory).
+RUNTIME_DIRECTORY = Path("/run/mailraft")
+SOCKET_PATH_MAX_BYTES = 107  # sun_path without its terminating NUL
 
 
 def check(settings: ProcessSettings) -> None:
@@ -47,7 +52,10 @@ def check(settings: ProcessSettings) -> None:
         _newest_map(settings)
         identity = f"node-{settings.node}" if isinstance(settings, NodeSettings) else "router"
     with _blamed("certs_folder"):
-        credentials = compose.credentials_of(settings, identity)
+        name = identity
+        if isinstance(settings, GatewaySettings):
+            name = compose.gateway_certificate(settings)
+        credentials = compose.credentials_of(settings, name)
         if isinstance(credentials, Credentials):
             _check_certificate(credentials, identity)
     if isinstance(settings, NodeSettings):
@@ -69,6 +77,14 @@ def doubts(settings: ProcessSettings) -> list[str]:
         f"{ENV_PREFIX}{name.upper()} in the environment is no setting of this process: ignored"
         for name in sorted(environment() - type(settings).model_fields.keys() - OF_COMMANDS)
     ]
+    if isinstance(settings, GatewaySettings) and settings.certs_folder and not settings.insecure:
+        name = compose.gateway_certificate(settings)
+        if authority.role_in(settings.certs_folder, name) is not Role.GATEWAY:
+            found.append(
+                f"{name}.pem does not have the gateway role, which cannot set passwords or delete "
+                "accounts: create such a certificate with `mailraft certs issue gateway --role "
+                "gateway`"
+            )
     if isinstance(settings, NodeSettings):
         _, port = split_address(settings.listen_address)
         nodes = _newest_map(settings).nodes
@@ -162,6 +178,21 @@ def _check_writable(name: str, folder: Path) -> None:
         raise SettingsError(f"bad setting {name}: {there} is not writable for this user")
 
 
+def _check_socket_path(name: str, path: Path) -> None:
+    """Raise SettingsError unless a Unix socket can be created at the path."""
+    if len(os.fsencode(path)) > SOCKET_PATH_MAX_BYTES:
+        raise SettingsError(
+            f"bad setting {name}: a socket path is limited to {SOCKET_PATH_MAX_BYTES} bytes"
+        )
+    if not os.path.exists(path.parent):  # noqa: PTH110  # Path.exists raises PermissionError
+        if path.parent == RUNTIME_DIRECTORY:
+            return
+        raise SettingsError(f"bad setting {name}: the directory {path.parent} does not exist")
+    _check_writable(name, path.parent)
+    if path.exists() and not path.is_socket():
+        raise SettingsError(f"bad setting {name}: {path} exists and is not a socket")
+
+
 def _check_addresses(settings: ProcessSettings) -> None:
     """They are this machine's, and not one and the same."""
     named = {name for name in type(settings).model_fields if name.endswith("_address")}
@@ -171,9 +202,12 @@ def _check_addresses(settings: ProcessSettings) -> None:
         if address in addresses.values():
             first = next(other for other, at in addresses.items() if at == address)
             raise SettingsError(f"bad setting {name}: the same as {first}")
-        if address and not address.startswith("/"):
+        if address:
             addresses[name] = address
     for name, address in addresses.items():
+        if address.startswith("/"):
+            _check_socket_path(name, Path(address))
+            continue
         host, _ = split_address(address)
         try:
             family, kind, protocol, _, found = socket.getaddrinfo(

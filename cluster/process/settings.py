@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import difflib
 import os
+import re
 import socket
 import tomllib
 from collections.abc import Mapping
@@ -24,6 +25,8 @@ from mailraft.cluster.topology.addresses import is_loopback, split_address
 
 ENV_PREFIX = "MAILRAFT_"
 MIB = 1024 * 1024
+# Labels may be international (RFC 6531). An address literal is a domain too (RFC 5321).
+_DOMAIN = re.compile(r"(?:(?:[\w-]|[^\s\x00-\x7f])++\.?)++|\[[\w.:]+\]")
 
 
 def _checked_address(address: str) -> str:
@@ -35,6 +38,13 @@ def _checked_door(door: str) -> str:
     return door if not door or door.startswith("/") else _checked_address(door)
 
 
+def _checked_domain(domain: str) -> str:
+    if not _DOMAIN.fullmatch(domain):
+        raise ValueError('each entry must be one domain, as in ["example.org", "example.com"]')
+    return domain
+
+
+Domain = Annotated[str, AfterValidator(_checked_domain)]
 Address = Annotated[str, AfterValidator(_checked_address)]
 Door = Annotated[str, AfterValidator(_checked_door)]
 LogFormat = Literal["auto", "json", "console"]
@@ -55,8 +65,8 @@ class ProcessSettings(BaseSettings):
     certs_folder: Path | None = None
     """ca.pem and this process' certificate and key. Needed unless `insecure`."""
     certificate: str = Field(default="", pattern=r"^[a-z0-9-]{0,63}$")
-    """The certificate's name in `certs_folder`; empty: node-NUMBER, router, or for a gateway
-    client."""
+    """The certificate's name in `certs_folder`; empty: node-NUMBER, router, or gateway. A gateway
+    uses client if the folder has no certificate of the gateway role."""
     insecure: bool = False
     """Plain text, without any proof of who calls. Only on loopback."""
     metrics_address: Address | None = None
@@ -73,9 +83,10 @@ class ProcessSettings(BaseSettings):
     """Keys the hash that stands for an account in log lines (`mailraft account log-name`): any 16
     bytes or more, the same for all processes; none: a new key at each start."""
     audit_file: Path | None = None
-    """Every refusal, every call by which an operator acts or reads mail, and every login at a
-    gateway is appended here (`mailraft audit tail`); none: a node takes audit.jsonl in its
-    `data_dir`, the others their log."""
+    """Every refusal, every call by which an operator acts or reads mail, every change of a
+    password or alias, every account deletion, and every login at a gateway is appended here
+    (`mailraft audit tail`); none: a node takes audit.jsonl in its `data_dir`, the others their
+    log."""
     trace_address: Address | None = None
     """HOST:PORT, on loopback, of a collector that takes OpenTelemetry's OTLP over gRPC in plain
     text; none: nothing is traced. Needs the extra mailraft[tracing]."""
@@ -189,7 +200,7 @@ class GatewaySettings(ProcessSettings):
     """HOST:PORT of a router or a node; several, to fall back on, with commas between them."""
     name: str = Field(default_factory=socket.getfqdn)
     """Of this host, as greetings tell it."""
-    domains: list[str] = Field(default_factory=list)
+    domains: list[Domain] = Field(default_factory=list)
     """Whose addresses may do without theirs: with example.org, mail for alice@example.org goes to
     the account alice if there is none of the whole address. None: of any domain."""
     lmtp_address: Door = ""
@@ -217,6 +228,14 @@ class GatewaySettings(ProcessSettings):
     imap_connections_max: int = Field(default=10_000, ge=1, le=10_000)
     """Connections of mail programs; the next is told so and closed. For more, run more gateways.
     `connections_max` counts those of mail servers."""
+    imap_connections_per_user_max: int = Field(default=200, ge=0)
+    """IMAP connections that one account may have to this gateway; 0 means no limit."""
+    imap_connections_per_address_max: int = Field(default=5_000, ge=0)
+    """IMAP connections that one client address may have to this gateway; 0 means no limit. All
+    users of a webmail server share its address."""
+    default_mailboxes: bool = True
+    """Create and subscribe Sent, Drafts, Trash, Junk and Archive at an account's first IMAP
+    login."""
 
     @model_validator(mode="after")
     def _lookups_need_domains(self) -> Self:

@@ -3,10 +3,9 @@
 #
 #     mailraft config map map.json --node 1=node-1:7400 --node 2=node-2:7400 --node 3=node-3:7400
 #     mailraft certs init --dir authority --nodes 3
-#     for name in node-1 node-2 node-3 router; do
+#     for name in node-1 node-2 node-3 router gateway; do
 #         install -D -m 0600 -t certs/$name authority/ca.pem authority/$name.pem authority/$name.key
 #     done
-#     install -D -m 0600 -t certs/gateway authority/ca.pem authority/client.pem authority/client.key
 #     sudo install -D -m 0600 -t tls /etc/letsencrypt/live/mail.example.org/*.pem
 #     sudo chown -R 10001 certs tls
 #

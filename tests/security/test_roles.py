@@ -35,6 +35,7 @@ NAMES = {
     Role.NODE: "node-1",
     Role.ROUTER: "router",
     Role.SERVICE: "client",
+    Role.GATEWAY: "gateway",
     Role.OPERATOR: "admin",
     Role.AUDITOR: "auditor",
 }
@@ -242,6 +243,35 @@ async def test_an_operator_who_reads_mail_is_audited(ports: Ports) -> None:
             "GetBlob",
         ]
         assert "somebody" not in (ports.folder / f"{port}.audit.jsonl").read_text()
+
+
+ACCOUNT_TAKEOVER_CALLS = (
+    "/mailraft.v1.LoginService/SetPassword",
+    "/mailraft.v1.LoginService/DeletePassword",
+    "/mailraft.v1.LoginService/SetAlias",
+    "/mailraft.v1.LoginService/DeleteAlias",
+    "/mailraft.v1.AccountService/DeleteAccount",
+)
+
+
+@pytest.mark.parametrize(("name", "outcome"), [("gateway", "refused"), ("client", "allowed")])
+async def test_account_management_is_refused_or_audited(
+    ports: Ports, name: str, outcome: str
+) -> None:
+    """A gateway is refused and a service is recorded, on both ports and also inside a batch."""
+    batch = batch_pb2.ExecuteRequest()
+    batch.items.add().get_account.account_id = "somebody@example.org"
+    batch.items.add().delete_account.account_id = "somebody@example.org"
+    calls = dict.fromkeys(ACCOUNT_TAKEOVER_CALLS, b"")
+    calls["/mailraft.v1.BatchService/Execute"] = batch.SerializeToString()
+    for port, address in ports.addresses.items():
+        async with open_channel(address, Credentials(ports.certs, name)) as channel:
+            for path, request in calls.items():
+                before = len(ports.audited(port))
+                response = await answer(channel, path, request=request, within_s=REFUSAL_S)
+                assert (NOT_FOR_ROLE in response) is (outcome == "refused"), (port, path)
+                [line] = ports.audited(port)[before:]
+                assert (line["outcome"], line["caller"].partition("/")[2]) == (outcome, name)
 
 
 async def test_certificates_of_the_last_release_keep_their_roles() -> None:

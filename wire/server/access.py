@@ -29,6 +29,7 @@ class Role(enum.StrEnum):
     NODE = "node"
     ROUTER = "router"
     SERVICE = "service"
+    GATEWAY = "gateway"
     OPERATOR = "operator"
     AUDITOR = "auditor"
 
@@ -41,14 +42,15 @@ class Role(enum.StrEnum):
 # What release 0.1.0 called them; its certificates stay valid until they expire.
 _OLD_NAMES = {"client": Role.SERVICE, "admin": Role.OPERATOR}
 EVERYBODY = frozenset(Role)
-_MAIL = frozenset({Role.ROUTER, Role.SERVICE, Role.OPERATOR})
+_MANAGE_ACCOUNTS = frozenset({Role.ROUTER, Role.SERVICE, Role.OPERATOR})
+_MAIL = _MANAGE_ACCOUNTS | {Role.GATEWAY}
 OPERATE = frozenset({Role.OPERATOR})
 _LOOK = frozenset({Role.OPERATOR, Role.AUDITOR})
 _MEMBERS = frozenset({Role.NODE})
 
 # By service, and what calls to it go by; a call that differs is named below it.
 _MAIL_CALLS = {
-    "AccountService": "CreateAccount GetAccount ListAccounts UpdateAccount DeleteAccount",
+    "AccountService": "GetAccount ListAccounts",
     "MailboxService": "CreateMailbox GetMailbox ListMailboxes UpdateMailbox DeleteMailbox",
     "MessageService": (
         "DeliverMessages AppendMessages GetMessage BatchGetMessages BatchGetThreads ListMessages "
@@ -59,10 +61,12 @@ _MAIL_CALLS = {
     "BlobService": "GetBlob UploadBlob DownloadBlob GetStructure",
     "BatchService": "Execute",
     "TunnelService": "Tunnel",
-    "LoginService": (
-        "SetPassword DeletePassword ListPasswords CheckPassword SetAlias DeleteAlias GetAlias "
-        "ListAliases"
-    ),
+    "LoginService": "CheckPassword GetAlias ListAliases",
+}
+# A gateway is exposed to the Internet, so its certificate must not be able to take over an account.
+_ACCOUNT_MANAGEMENT_CALLS = {
+    "AccountService": "CreateAccount UpdateAccount DeleteAccount",
+    "LoginService": "SetPassword DeletePassword ListPasswords SetAlias DeleteAlias",
 }
 _LOOKING = {
     "AdminService": "GetClusterStatus GetSettings",
@@ -107,6 +111,7 @@ def _paths(package: str, calls: Mapping[str, str]) -> Iterable[str]:
 
 TABLE: Mapping[str, frozenset[Role]] = {
     **dict.fromkeys(_paths("mailraft.v1.", _MAIL_CALLS), _MAIL),
+    **dict.fromkeys(_paths("mailraft.v1.", _ACCOUNT_MANAGEMENT_CALLS), _MANAGE_ACCOUNTS),
     **dict.fromkeys(_paths("mailraft.v1.", _CLUSTER), EVERYBODY),
     **dict.fromkeys(_paths("mailraft.v1.", _LOOKING), _LOOK),
     **dict.fromkeys(_paths("mailraft.v1.", _OPERATING), OPERATE),
@@ -128,11 +133,21 @@ _READING = frozenset(
         },
     )
 )
-# The same as parts of a batch, by their field.
-_READING_PARTS = {
+# These calls change who can use an account or receives its mail. They are recorded for every role.
+_ALWAYS_AUDITED = frozenset(
+    _paths(
+        "mailraft.v1.",
+        {
+            "AccountService": "DeleteAccount",
+            "LoginService": "SetPassword DeletePassword SetAlias DeleteAlias",
+        },
+    )
+)
+# The call that each field of a batch item stands for.
+_BATCH_ITEM_PATHS = {
     field.name: path
     for field in batch_pb2.BatchItem.DESCRIPTOR.oneofs_by_name["request"].fields
-    for path in _READING
+    for path in TABLE
     if field.message_type is not None
     and f"{path.rpartition('/')[2]}Request" == field.message_type.name
 }
@@ -239,20 +254,30 @@ def admitted(
     return caller
 
 
-def mail_read(method: str, caller: Principal | None, request: Any) -> set[str]:
-    """The calls by which an operator reads mail: this one, or those in a batch."""
-    if caller is None or caller.role is not Role.OPERATOR:
-        return set()
-    if not isinstance(request, batch_pb2.ExecuteRequest):
-        return {method} & _READING
-    parts = {each.WhichOneof("request") for each in request.items}
-    return {path for name, path in _READING_PARTS.items() if name in parts}
+def authorize_request(method: str, caller: Principal | None, request: Any) -> list[str]:
+    """Check the items of a batch against the table, and return the calls to record for a request.
+
+    Raises MethodNotAllowedError if the caller's role may not make one of the calls in a batch.
+    """
+    if caller is None:
+        return []
+    paths = [method]
+    if isinstance(request, batch_pb2.ExecuteRequest):
+        fields = (item.WhichOneof("request") for item in request.items)
+        paths = [_BATCH_ITEM_PATHS[field] for field in fields if field is not None]
+        for path in paths:
+            if caller.role not in TABLE[path]:
+                raise errors.MethodNotAllowedError(f"{path} is not for the role {caller.role}")
+    audited = [path for path in paths if path in _ALWAYS_AUDITED]
+    if caller.role is Role.OPERATOR:
+        audited += sorted(_READING.intersection(paths))
+    return audited
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What became of a call that is recorded: every refusal, every action of an operator, and
-    every call by which one reads mail.
+    """What became of a call that is recorded: every refusal, every action of an operator, every
+    call by which one reads mail, every change of a password or alias, and every account deletion.
     """
 
     method: str

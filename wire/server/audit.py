@@ -1,5 +1,4 @@
-"""The audit log: every refusal, every action of an operator and every call by which one reads mail,
-one JSON object a line.
+"""The audit log: one line of JSON for each `access.Decision`.
 
 Append-only: a file is only ever opened for appending, and moved aside by log rotation (it is
 opened anew when it is gone). A flood of refusals must not fill the disk: beyond REFUSALS_PER_S they

@@ -209,12 +209,14 @@ class _Method:
             callers.take(share, "bytes", len(raw))
             opened.hold(len(raw))
             request = self._parsed(raw)
-            for path in access.mail_read(self._path, caller, request):
-                self._server.record(Decision(path, caller, context.peer()))
+            audited = access.authorize_request(self._path, caller, request)
             _take_parts(callers, share, request)
-            if caller is None or not caller.accounts.limited or request is raw:
-                return opened, request, None
-            return opened, *self._narrowed(request, caller, context)
+            restored = None
+            if caller is not None and caller.accounts.limited and request is not raw:
+                request, restored = self._narrowed(request, caller, context)
+                audited = access.authorize_request(self._path, caller, request)
+            for path in audited:
+                self._server.record(Decision(path, caller, context.peer()))
         except errors.MailraftError as error:
             raw, request = b"", None  # the exception of abort holds this frame for a while
             self._server.end(ServedCall(self._name, code=error.code.name))
@@ -230,6 +232,7 @@ class _Method:
             if opened is not None:
                 opened.close()
             raise
+        return opened, request, restored
 
     def _requests(self, context: Any, share: Share | None, bytes_max: int | None) -> Any:
         """What the handler of a stream of requests gets."""

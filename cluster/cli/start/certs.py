@@ -68,7 +68,7 @@ def issue(
 ) -> None:
     """Make one certificate, in place of the one by that name.
 
-    Example: mailraft certs issue imap-1 --role service --dir certs
+    Example: mailraft certs issue imap-1 --role gateway --dir certs
 
     Example: mailraft certs issue team --accounts 'team-*' --dir certs
     """
@@ -139,7 +139,7 @@ def list_(folder: FolderOption = DEFAULT_FOLDER, output: OutputOption = Output.T
             each.role,
             each.days_left(now),
             each.sha256[:16],
-            ",".join(each.accounts) or "all" * (each.role == Role.SERVICE),
+            ",".join(each.accounts) or "all" * (each.role in (Role.SERVICE, Role.GATEWAY)),
             ",".join(each.hosts),
         )
         for each in found

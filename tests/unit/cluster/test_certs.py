@@ -25,7 +25,7 @@ def _loaded(folder: Path, name: str) -> x509.Certificate:
 def test_a_cluster_gets_an_authority_and_its_certificates(tmp_path: Path) -> None:
     """Each certificate is signed by the authority, names its role, and is valid for localhost."""
     made = authority.ensure(tmp_path, NAMES, hosts=["mail.example.org"])
-    assert made == ["ca", "node-1", "router", "client", "admin", "auditor"]
+    assert made == ["ca", "node-1", "router", "client", "admin", "auditor", "gateway"]
     root = _loaded(tmp_path, "ca")
     for name, role in NAMES:
         certificate = _loaded(tmp_path, name)
@@ -44,7 +44,7 @@ def test_keys_are_for_their_owner_only(tmp_path: Path) -> None:
     folder = tmp_path / "certs"
     authority.ensure(folder, NAMES)
     keys = list(folder.glob("*.key"))
-    assert len(keys) == 6
+    assert len(keys) == 7
     assert {stat.S_IMODE(path.stat().st_mode) for path in keys} == {0o600}
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
 

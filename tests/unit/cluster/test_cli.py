@@ -229,7 +229,7 @@ def test_certificates_are_made_and_listed(tmp_path: Path) -> None:
     assert "already" in _run("certs", "init", "--nodes", "1").output
     assert (tmp_path / ".mailraft/certs/node-1.key").exists()
     listed = json.loads(_run("certs", "list", "-o", "json").output)
-    names = ["ca", "admin", "auditor", "client", "node-1", "router"]
+    names = ["ca", "admin", "auditor", "client", "gateway", "node-1", "router"]
     assert [each["name"] for each in listed] == names
     assert all(each["days_left"] > 300 for each in listed)
     table = _run("certs", "list").output.splitlines()
@@ -255,7 +255,7 @@ def test_certificates_are_issued_and_rotated(tmp_path: Path) -> None:
     assert refused.exit_code == ExitCode.USAGE
     before = (folder / "imap.pem").read_bytes()
     told = json.loads(_run("certs", "rotate", "--dry-run", "-o", "json").output)
-    assert told["made"] == ["admin", "auditor", "client", "imap", "node-1", "router"]
+    assert told["made"] == ["admin", "auditor", "client", "gateway", "imap", "node-1", "router"]
     assert (folder / "imap.pem").read_bytes() == before
     _run("certs", "rotate")
     assert (folder / "imap.pem").read_bytes() != before

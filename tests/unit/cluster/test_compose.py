@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from mailraft.cluster.errors import ClusterError, SettingsError
+from mailraft.cluster.errors import ClusterError, ExitCode, ListenError
 from mailraft.cluster.process import compose
 from mailraft.cluster.process.settings import NodeSettings
 from mailraft.wire.credentials import CannotListenError
@@ -33,9 +33,11 @@ async def _starts(error: Exception) -> None:
 
 
 async def test_a_taken_port_is_the_listen_address_fault() -> None:
-    """It is told with the address."""
-    with pytest.raises(SettingsError, match=r"listen_address: cannot listen at 127\.0\.0\.1:7401"):
+    """The error names the address, and its exit status lets systemd retry the start."""
+    expected = r"listen_address: cannot listen at 127\.0\.0\.1:7401"
+    with pytest.raises(ListenError, match=expected) as raised:
         await _starts(CannotListenError("cannot listen"))
+    assert raised.value.exit_code == ExitCode.UNAVAILABLE
 
 
 async def test_a_file_that_cannot_be_opened_is_not() -> None:

@@ -132,8 +132,7 @@ def test_each_container_has_its_own_key_only(tmp_path: Path) -> None:
     assert len(services) == 5
     for name in services:
         found = sorted(each.name for each in (tmp_path / "certs" / name).iterdir())
-        own = "client" if name == "gateway" else name
-        assert found == ["ca.pem", f"{own}.key", f"{own}.pem"]
+        assert found == ["ca.pem", f"{name}.key", f"{name}.pem"]
     others = re.findall(r"- (\./\S+?):", COMPOSE)
     assert {each for each in others if not each.startswith("./certs/")} == {"./map.json", "./tls"}
 

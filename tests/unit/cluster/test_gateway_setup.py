@@ -1,0 +1,107 @@
+"""Tests of a gateway's certificate, its settings, and the layout of an installation."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mailraft.cluster.certs import authority
+from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.process import compose, preflight, settings
+from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.wire.server.access import Role
+from tidy import ROOT
+
+# This stands in for Python: `-m venv FOLDER` creates a folder whose programs do nothing.
+FAKE_PYTHON = """#!/bin/sh
+mkdir -p "$3/bin" && touch "$3/pyvenv.cfg"
+ln -sf /bin/true "$3/bin/python" && ln -sf /bin/true "$3/bin/mailraft"
+"""
+
+
+def gateway_settings(**values: Any) -> GatewaySettings:
+    """Return valid settings with these values."""
+    return GatewaySettings(server="127.0.0.1:7400", name="mx", **values)
+
+
+def test_a_gateway_prefers_its_own_certificate(tmp_path: Path) -> None:
+    """It uses `client`, with a note, until `certs init` has created one of the gateway role."""
+    loaded = gateway_settings(certs_folder=tmp_path)
+    authority.ensure(tmp_path, [("client", Role.SERVICE)])
+    assert compose.gateway_certificate(loaded) == "client"
+    assert any("gateway role" in note for note in preflight.doubts(loaded))
+    authority.ensure(tmp_path, authority.names_of([]))
+    assert compose.gateway_certificate(loaded) == "gateway"
+    assert not any("gateway role" in note for note in preflight.doubts(loaded))
+    preflight.check(loaded)
+    named = gateway_settings(certs_folder=tmp_path, certificate="client")
+    assert compose.gateway_certificate(named) == "client"
+
+
+def test_a_service_certificate_named_gateway_keeps_its_role(tmp_path: Path) -> None:
+    """`certs init` does not take rights away from an existing certificate."""
+    authority.ensure(tmp_path, [("gateway", Role.SERVICE)])
+    assert "gateway" not in authority.ensure(tmp_path, authority.names_of([]))
+    assert authority.role_in(tmp_path, "gateway") is Role.SERVICE
+
+
+@pytest.mark.parametrize("domain", ["a.org, b.org", "a.org b.org", "@a.org", ".a.org", "*.org", ""])
+def test_an_entry_of_domains_is_one_domain(tmp_path: Path, domain: str) -> None:
+    """An entry that no address can match is refused with the name of the setting."""
+    path = tmp_path / "gateway.toml"
+    path.write_text(f'server = "h:1"\ninsecure = true\ndomains = ["bücher.example", "{domain}"]')
+    with pytest.raises(SettingsError, match=r"bad setting domains\.1 .*one domain"):
+        settings.load(GatewaySettings, path)
+
+
+def test_socket_paths_are_checked(tmp_path: Path) -> None:
+    """`config check` refuses a path at which the gateway could not create its socket."""
+    (tmp_path / "file").touch()
+    for path, reason in (
+        (f"{tmp_path}/missing/lmtp", "does not exist"),
+        (f"{tmp_path}/file", "not a socket"),
+        ("/" + "x" * 120, "limited to 107 bytes"),
+    ):
+        with pytest.raises(SettingsError, match=f"lmtp_address: .*{reason}"):
+            preflight.check(gateway_settings(insecure=True, lmtp_address=path))
+    path = f"{tmp_path}/s"
+    preflight.check(gateway_settings(insecure=True, lmtp_address=path))
+    with pytest.raises(SettingsError, match="the same as imap_address"):
+        preflight.check(gateway_settings(insecure=True, lmtp_address=path, imap_address=path))
+
+
+def install(tmp_path: Path, name: str) -> subprocess.CompletedProcess[str]:
+    """Run install.sh from a copy of the checkout, without installing any package."""
+    script = tmp_path / "checkout/deploy/install.sh"
+    script.parent.mkdir(parents=True, exist_ok=True)
+    shutil.copy(ROOT / "deploy/install.sh", script)
+    (tmp_path / "checkout/pyproject.toml").write_text('version = "1.2.3"\n')
+    python = tmp_path / "python"
+    python.write_text(FAKE_PYTHON)
+    python.chmod(0o700)
+    environment = {**os.environ, "PYTHON": str(python)}
+    command = [str(script), str(tmp_path / name)]
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+
+def test_a_new_installation_is_reached_through_a_link(tmp_path: Path) -> None:
+    """A later installation cannot overwrite the running release through that link."""
+    assert install(tmp_path, "mailraft").returncode == 0
+    assert (tmp_path / "mailraft").readlink() == Path("mailraft-1.2.3")
+    again = install(tmp_path, "mailraft")
+    assert again.returncode == 2
+    assert "mailraft-VERSION" in again.stderr
+
+
+def test_an_installation_in_the_directory_itself_becomes_a_link(tmp_path: Path) -> None:
+    """The old release stays in use, and `ln -sfn` then switches to the new one."""
+    (tmp_path / "mailraft").mkdir()
+    (tmp_path / "mailraft/pyvenv.cfg").write_text("old")
+    assert install(tmp_path, "mailraft-1.2.3").returncode == 0
+    assert (tmp_path / "mailraft").is_symlink()
+    assert (tmp_path / "mailraft/pyvenv.cfg").read_text() == "old"
