@@ -10,7 +10,7 @@ from typing import NamedTuple
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.interfaces import View
-from mailraft.node.mailstore import rules, shard_clock
+from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import Replica
@@ -120,7 +120,7 @@ def _sha256_of_first_try(
     view: View, account_id: str, request_id: bytes, position: record_pb2.BodyPosition
 ) -> bytes | None:
     """Of the blob, if this request was done with it before."""
-    known = shard_clock.remembered(view, request_id, rules.account_key(account_id))
+    known = incarnations.remembered(view, request_id, account_id)
     if known is None:
         return None
     messages = command_pb2.Reply.FromString(known.reply).append.messages
