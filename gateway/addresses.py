@@ -1,137 +1,268 @@
-"""Finds the accounts that an address stands for."""
+"""Expands addresses to accounts for delivery, for logins and for Postfix's lookup tables.
+
+Postfix expands an alias through the `aliases` table and then delivers the results over LMTP. An
+alias that contains its own address ("forward and keep a copy") therefore reaches LMTP after it has
+been expanded. So that nobody receives two copies, the work is divided for such an alias: the table
+returns only the address itself and the external targets, and LMTP delivers to all local targets.
+"""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from mailraft.client import AsyncClient, Consistency
-from mailraft.v1 import login_pb2
-from mailraft.wire import errors, limits
+from mailraft.client import AsyncClient
+from mailraft.gateway.address_syntax import Address, ascii_domain
+from mailraft.gateway.directory import Directory, Entry
+from mailraft.gateway.name_index import NameIndex
+from mailraft.gateway.pacing import Pacer
+from mailraft.wire import limits
 
-SEPARATOR: Final = "+"
-# Aliases of aliases: more is a ring, or a mistake.
 DEPTH_MAX: Final = 10
-TARGETS_MAX: Final = 1_000
-# Postfix asks four times about each recipient. So long, the name that was an account is asked for
-# first: a more exact one that is made meanwhile counts after that.
-FOUND_S: Final = 5.0
+# This counts the targets of all nested aliases.
+TARGETS_MAX: Final = 2 * limits.ALIAS_TARGETS_MAX
 
 
 class Place(NamedTuple):
-    """An account, and the mailbox that the address names: alice+lists."""
+    """An account, and the mailbox that the address extension names, as in `alice+lists`."""
 
     account_id: str
     folder: str = ""
 
 
 class LeadsElsewhereError(Exception):
-    """An alias has an address that is in no account here: whoever sends mail has to follow it."""
+    """The gateway cannot deliver to an alias by itself; the MTA has to expand it."""
+
+
+class AliasLoopError(LeadsElsewhereError):
+    """An alias leads back to itself, is nested too deeply or has too many targets."""
+
+
+class _Target(NamedTuple):
+    """A target of an alias, with its entry if it has one. `is_self` marks the user's own copy."""
+
+    address: Address
+    entry: Entry | None
+    is_self: bool = False
 
 
 class Addresses:
-    """domains: whose addresses may do without theirs, so that alice@example.org is alice; none: of
-    any.
+    """In the given domains, `user@domain` maps to the account `user`. If there are none, this
+    applies to every domain. All methods raise MailraftError if the store does not answer.
     """
 
     def __init__(self, mail: AsyncClient, domains: Sequence[str] = ()) -> None:
-        self._mail = mail
-        self._domains = [each.lower() for each in domains]
-        self._found: dict[str, Place] = {}  # by address
-        self._found_until_s = 0.0
+        self._mail, self._domains = mail, tuple(domains)
+        self._index = NameIndex(mail)
 
     async def places(self, address: str) -> Sequence[Place]:
-        """Each once; none: nobody has that address. Raises LeadsElsewhereError, MailraftError."""
-        found: dict[Place, None] = {}
-        await self._follow(address, found, 0)
-        return tuple(found)
+        """Return where LMTP delivers, without duplicates. The result is empty for an unknown user.
+
+        Raises LeadsElsewhereError.
+        """
+        expansion, parsed = self._expansion(catch_all=True), Address.parse(address)
+        entry = await expansion.find(parsed)
+        if entry is None or await expansion.is_dangling(parsed, entry):
+            return ()
+        await expansion.expand(parsed, entry)
+        if expansion.external and not await expansion.is_retained(parsed, entry):
+            target = next(iter(expansion.external)).unquoted()
+            raise LeadsElsewhereError(f"{address} has the external target {target!r}")
+        return tuple(expansion.places)
 
     async def login_account(self, name: str) -> str:
-        """Return the id of the one account that a login name identifies, or "" if there is none.
+        """Return the id of the one account that a login name identifies, or "" if there is none."""
+        expansion = await self._expand_owners(name)
+        accounts = {place.account_id for place in expansion.places}
+        if expansion.own_account:
+            return expansion.own_account
+        return accounts.pop() if len(accounts) == 1 and not expansion.external else ""
 
-        Raises MailraftError.
-        """
-        try:
-            accounts = {place.account_id for place in await self.places(name)}
-        except LeadsElsewhereError:
-            return ""
-        return accounts.pop() if len(accounts) == 1 else ""
+    async def senders(self, address: str) -> Sequence[str]:
+        """Return the ids of the accounts that may use the address as their envelope sender."""
+        expansion = await self._expand_owners(address)
+        accounts = {expansion.own_account, *(place.account_id for place in expansion.places)}
+        return sorted(accounts - {""})
 
     async def is_known(self, address: str) -> bool:
-        """Whether it is an account or an alias."""
-        return await self._known(address) != (None, None)
+        """Return whether mail for the address should be accepted."""
+        expansion, parsed = self._expansion(catch_all=True), Address.parse(address)
+        entry = await expansion.find(parsed)
+        return entry is not None and not await expansion.is_dangling(parsed, entry)
 
     async def targets_of(self, address: str) -> Sequence[str]:
-        """What an alias stands for, each with a domain; none: the address is no alias."""
-        _, alias = await self._known(address)
-        domain = address.rpartition("@")[2]
-        if self._domains and domain.lower() not in self._domains:
-            domain = self._domains[0]  # in its own a name alone would stand for nobody
-        targets = alias.targets if alias is not None else ()
-        return [each if "@" in each else f"{each}@{domain}" for each in targets]
+        """Return the quoted addresses that Postfix substitutes, or none if this is not an alias.
 
-    async def _follow(self, address: str, found: dict[Place, None], depth: int) -> bool:
-        """Whether the address stands for anything."""
-        place, alias = await self._known(address)
-        if alias is None:
-            if place is not None:
-                found[place] = None
-            return place is not None
-        if depth >= DEPTH_MAX or len(found) + len(alias.targets) > TARGETS_MAX:
-            raise LeadsElsewhereError(f"{address} leads to itself, or to too many")
-        for target in alias.targets:
-            if not await self._follow(target, found, depth + 1):
-                raise LeadsElsewhereError(f"{address} leads to {target}, which is not here")
-        return True
+        Raises AliasLoopError, and ValueError if a target is not a valid address.
+        """
+        expansion, parsed = self._expansion(catch_all=True), Address.parse(address)
+        entry = await expansion.find(parsed)
+        if entry is None or not entry.targets or await expansion.is_dangling(parsed, entry):
+            return []
+        if await expansion.is_retained(parsed, entry):
+            await expansion.expand(parsed, entry)
+            results = [parsed, *expansion.external]
+        else:
+            results = [
+                await expansion.qualify(target, parsed.domain) or parsed
+                for target in await expansion.targets(parsed, entry)
+            ]
+        return list(dict.fromkeys(each.quoted() for each in results))
 
-    async def _known(self, address: str) -> tuple[Place | None, login_pb2.Alias | None]:
-        """The account or the alias that the address is, by its most exact name."""
-        if time.monotonic() >= self._found_until_s:
-            self._found, self._found_until_s = {}, time.monotonic() + FOUND_S
-        last = self._found.get(address)
-        if last is not None and await self._ask(last.account_id) is True:
-            return last, None
-        for place in self._names(address):
-            answer = await self._ask(place.account_id)
-            if answer is True:
-                self._found[address] = place
-                return place, None
-            if answer is not False:
-                return None, answer
-        return None, None
+    async def find_name(self, name: str) -> Entry | None:
+        """Return the account or alias that has this name in any spelling."""
+        return await self._directory().find_name(name)
 
-    async def _ask(self, name: str) -> login_pb2.Alias | bool:
-        """An alias, or whether there is an account of that name."""
+    async def unresolved_targets(self, entry: Entry) -> Sequence[str]:
+        """Return the targets that would match no account or alias if the entry were stored.
+
+        Raises AliasLoopError.
+        """
+        directory, address = self._directory(), Address.parse(entry.name)
+        directory.assume(entry)
+        # A catch-all would hide every typing error.
+        expansion = _Expansion(directory, self._domains, catch_all=False)
+        await expansion.expand(address, entry)
+        targets = await expansion.targets(address, entry)
+        return [text for text, each in zip(entry.targets, targets, strict=True) if not each.entry]
+
+    async def _expand_owners(self, name: str) -> _Expansion:
+        expansion, parsed = self._expansion(catch_all=False), Address.parse(name)
+        entry = await expansion.find(parsed)
+        if entry is None:
+            return expansion
         try:
-            # A replica that is behind knows no new account, and mail for it would bounce.
-            await self._mail.get_account(name, consistency=Consistency.LINEARIZABLE)
-        except errors.AccountNotFoundError:
-            try:
-                return await self._mail.get_alias(name)
-            except errors.AliasNotFoundError:
+            await expansion.expand(parsed, entry)
+        except AliasLoopError:
+            expansion.places.clear()
+        # Users keep their own address when they forward their mail, with or without a copy.
+        own = await expansion.directory.find(parsed, accounts_only=True)
+        if own and (not expansion.places or own.name in {each[0] for each in expansion.places}):
+            expansion.own_account = own.name
+        return expansion
+
+    def _directory(self) -> Directory:
+        return Directory(self._mail, self._index, self._domains)
+
+    def _expansion(self, *, catch_all: bool) -> _Expansion:
+        return _Expansion(self._directory(), self._domains, catch_all=catch_all)
+
+
+class _Expansion:
+    """Follows the aliases of one address, and collects the local and the external recipients."""
+
+    def __init__(self, directory: Directory, domains: Sequence[str], *, catch_all: bool) -> None:
+        self.directory, self._domains, self._catch_all = directory, domains, catch_all
+        self.places: dict[Place, None] = {}
+        self.external: dict[Address, None] = {}
+        self.own_account = ""
+        self._expanded: set[Entry] = set()
+        self._target_count = 0
+        self._pacer = Pacer()
+
+    async def find(self, address: Address) -> Entry | None:
+        await self._pacer.checkpoint()
+        entry = await self.directory.find(address)
+        if entry is None and self._catch_all and address.local_part:
+            return await self.directory.find_catch_all(address.domain)
+        return entry
+
+    async def targets(self, address: Address, entry: Entry) -> Sequence[_Target]:
+        """Resolve the direct targets of the entry that matched the address."""
+        return [await self._resolve(address, entry, text) for text in entry.targets]
+
+    async def expand(self, address: Address, entry: Entry, path: tuple[str, ...] = ()) -> None:
+        """Add all recipients of the entry. The path holds the aliases that led to it."""
+        if entry.is_account:
+            self.places[Place(entry.name, entry.extension)] = None
+        if not entry.targets:
+            return
+        targets = await self.targets(address, entry)
+        if entry.name in path:
+            # Users who keep a copy may forward to each other.
+            if entry.is_account or any(target.is_self for target in targets):
+                return
+            raise AliasLoopError(f"the alias {entry.name!r} leads back to itself")
+        # The result of a catch-all can depend on the address.
+        if entry in self._expanded and not entry.name.startswith("@"):
+            return
+        self._expanded.add(entry)
+        self._target_count += len(targets)
+        if len(path) >= DEPTH_MAX or self._target_count > TARGETS_MAX:
+            raise AliasLoopError(
+                f"aliases are nested more than {DEPTH_MAX} deep or have more than {TARGETS_MAX}"
+                f" targets at {entry.name!r}"
+            )
+        for target in targets:
+            if target.entry is None:
+                self.external[self._with_domain(target.address, address.domain)] = None
+            else:
+                await self.expand(target.address, target.entry, (*path, entry.name))
+
+    async def is_dangling(self, address: Address, entry: Entry) -> bool:
+        """Return whether no target of an alias exists, so that its mail could only bounce."""
+        if entry.is_account:
+            return False
+        for text in entry.targets:
+            written = Address.parse(text)
+            # Another Postfix table may know a complete address, even in a local domain.
+            if written.domain and (
+                written.local_part or not self.directory.is_local(written.domain)
+            ):
+                return False
+            if (await self._resolve(address, entry, text)).entry is not None:
                 return False
         return True
 
-    def _names(self, address: str) -> Iterator[Place]:
-        """What it may be called here, with the mailbox that it names; the most exact first."""
-        local, at, domain = address.rpartition("@")
-        if not at:
-            local, domain = address, ""
-        user, _, folder = local.partition(SEPARATOR)
-        wholes = [(local, "")]
-        if user and folder:
-            wholes.append((user, folder))
-        suffixes = [at + domain]
-        if at and (not self._domains or domain.lower() in self._domains):
-            suffixes.append("")
-        names = [
-            Place(name, named)
-            for suffix in suffixes
-            for each, named in wholes
-            for name in (each + suffix, (each + suffix).lower())
-        ]
-        names.append(Place(at + domain.lower()))  # the alias for all others of a domain
-        for place in dict.fromkeys(names):
-            if 1 <= len(place.account_id.encode()) <= limits.ACCOUNT_ID_MAX_BYTES:
-                yield place
+    async def is_retained(self, address: Address, entry: Entry) -> bool:
+        """Return whether the address itself remains a recipient after Postfix has expanded it."""
+        if entry.is_account:
+            return True
+        for target in await self.targets(address, entry):
+            if target.is_self or await self.qualify(target, address.domain) is None:
+                return True
+        return False
+
+    async def qualify(self, target: _Target, domain: str) -> Address | None:
+        """Return an address with a domain that reaches the target, or None if there is none.
+
+        `carol@example.net` may be another account than `carol`, so each domain has to be tried.
+        """
+        if target.address.domain or target.entry is None or not (domain or self._domains):
+            return self._with_domain(target.address, domain)
+        redirected = None
+        domains = [domain] if domain and self.directory.is_local(domain) else []
+        for each in (*domains, *self._domains):
+            candidate = target.address._replace(domain=ascii_domain(each))
+            entry = await self.find(candidate)
+            if entry is None or entry.name == target.entry.name:
+                return candidate
+            if not entry.is_account:
+                if any(other.is_self for other in await self.targets(candidate, entry)):
+                    return candidate
+                redirected = redirected or candidate
+        # The user has redirected all mail, which also applies to mail that comes through an alias.
+        return redirected
+
+    async def _resolve(self, address: Address, alias: Entry, text: str) -> _Target:
+        target = Address.parse(text)
+        if not target.local_part:  # In virtual(5), `@domain` is the same user in that domain.
+            target = Address(address.local_part, target.domain)
+        else:
+            target = target.with_extension(alias.extension)
+        entry = await self.find(target)
+        if entry is None and not target.domain:
+            qualified = self._with_domain(target, address.domain)
+            if entry := await self.find(qualified):
+                target = qualified
+        if entry is not None and entry.name == alias.name:
+            entry = await self.directory.find(target, accounts_only=True) or entry
+        is_self = entry is not None and self.directory.is_own_account(address, entry)
+        return _Target(target, entry, is_self)
+
+    def _with_domain(self, address: Address, domain: str) -> Address:
+        if address.domain:
+            return address
+        if self._domains and not self.directory.is_local(domain):
+            domain = self._domains[0]
+        return address._replace(domain=ascii_domain(domain))

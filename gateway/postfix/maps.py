@@ -4,71 +4,77 @@
     virtual_alias_maps = socketmap:unix:private/mailraft:aliases
     smtpd_sender_login_maps = socketmap:unix:private/mailraft:senders
 
-While no node answers it says so (TEMP), and Postfix defers: nobody is taken for unknown.
+Postfix sends only complete addresses to a socketmap, so address extensions and catch-alls are
+handled here. If the store does not answer or an alias is broken, the reply is TEMP and Postfix
+defers the mail.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from mailraft.gateway.addresses import Addresses, LeadsElsewhereError
+from mailraft.gateway.address_syntax import has_control_characters, sasl_username
+from mailraft.gateway.addresses import Addresses, AliasLoopError
 from mailraft.gateway.stream import ClosedError, Stream
 from mailraft.wire.errors import MailraftError
 
 REQUEST_MAX_BYTES: Final = 10_000
+REPLY_MAX_BYTES: Final = 100_000  # socketmap_table(5)
 IDLE_S: Final = 3_600.0  # Postfix keeps the connection
 _DIGITS_MAX: Final = 10
 _NOT_FOUND: Final = "NOTFOUND "
 
 
 class Maps:
-    """Serves connections."""
+    """Serves the tables `mailboxes`, `aliases` and `senders`."""
 
     def __init__(self, addresses: Addresses) -> None:
         self._addresses = addresses
-        self._maps: dict[str, Callable[[str], Awaitable[str]]] = {
+        self._maps: dict[str, Callable[[str], Awaitable[Sequence[str]]]] = {
             "mailboxes": self._mailbox,
-            "aliases": self._alias,
+            "aliases": addresses.targets_of,
             "senders": self._senders,
         }
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection, until either side ends it."""
+        """Serve one connection until either side closes it."""
         stream = Stream(reader, writer, IDLE_S)
         with suppress(ClosedError):
-            while (asked := await _netstring(stream)) is not None:
-                answer = (await self._answer(asked)).encode()
-                await stream.write(b"%d:%s," % (len(answer), answer))
+            while (request := await _read_netstring(stream)) is not None:
+                reply = (await self._reply(request)).encode()
+                await stream.write(b"%d:%s," % (len(reply), reply))
 
-    async def _answer(self, asked: bytes) -> str:
-        name, _, key = asked.decode("utf-8", "replace").partition(" ")
+    async def _reply(self, request: bytes) -> str:
+        name, _, key = request.decode("utf-8", "surrogateescape").partition(" ")
         if name not in self._maps:
-            return f"PERM there is no map {name}: one of {', '.join(self._maps)}"
-        try:
-            return await self._maps[name](key)
-        except LeadsElsewhereError:
+            return f"PERM there is no map {ascii(name)[1:-1]}: use one of {', '.join(self._maps)}"
+        if has_control_characters(key):
             return _NOT_FOUND
+        try:
+            values = await self._maps[name](key)
         except MailraftError as error:
             return f"TEMP {error.name}"
+        except AliasLoopError as error:
+            return f"TEMP {error}"
+        except ValueError as error:
+            return f"TEMP an alias target is not a valid address: {error}"
+        reply = f"OK {', '.join(values)}" if values else _NOT_FOUND
+        if len(reply.encode()) > REPLY_MAX_BYTES:
+            return f"TEMP the result exceeds the socketmap limit of {REPLY_MAX_BYTES} bytes"
+        return reply
 
-    async def _mailbox(self, address: str) -> str:
-        return f"OK {address}" if await self._addresses.is_known(address) else _NOT_FOUND
+    async def _mailbox(self, address: str) -> Sequence[str]:
+        return [address] if await self._addresses.is_known(address) else []
 
-    async def _alias(self, address: str) -> str:
-        targets = await self._addresses.targets_of(address)
-        return f"OK {', '.join(targets)}" if targets else _NOT_FOUND
-
-    async def _senders(self, address: str) -> str:
-        """Who may send under an address: whoever gets its mail."""
-        accounts = {place.account_id for place in await self._addresses.places(address)}
-        return f"OK {', '.join(sorted(accounts))}" if accounts else _NOT_FOUND
+    async def _senders(self, address: str) -> Sequence[str]:
+        return [sasl_username(each) for each in await self._addresses.senders(address)]
 
 
-async def _netstring(stream: Stream) -> bytes | None:
-    """None: this is none, and nothing behind it can be understood."""
+async def _read_netstring(stream: Stream) -> bytes | None:
+    """Return None for a malformed netstring, after which the stream cannot be parsed."""
     length = b""
     while (digit := await stream.exactly(1)) != b":":
         length += digit

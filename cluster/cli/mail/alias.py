@@ -8,10 +8,9 @@ import typer
 
 from mailraft.cluster.cli.output import emit
 from mailraft.cluster.cli.session import DryRunOption, Session, client_command
-from mailraft.wire.limits import PAGE_SIZE_MAX
 
 aliases = typer.Typer(
-    help="Other names of accounts: set, list, delete.", no_args_is_help=True, rich_markup_mode=None
+    help="Set, list and delete aliases.", no_args_is_help=True, rich_markup_mode=None
 )
 
 AliasArgument = Annotated[
@@ -25,15 +24,23 @@ async def set_(
     it: Session,
     alias: AliasArgument,
     targets: Annotated[
-        list[str], typer.Argument(metavar="ACCOUNT...", help="Accounts, or addresses elsewhere.")
+        list[str],
+        typer.Argument(metavar="ACCOUNT...", help="Accounts, aliases or external addresses."),
     ],
+    force: Annotated[
+        bool, typer.Option("--force", help="Accept targets that do not exist yet, and loops.")
+    ] = False,
 ) -> None:
-    """Have mail to a name go to others. With one account its owner can log in by that name.
+    """Deliver the mail for an address to the targets. Include the address itself to keep a copy.
+
+    An alias of exactly one account is also a login name.
 
     Example: mailraft alias set info@example.org alice bob
     """
-    await it.client.set_alias(alias, targets)
-    it.tell(f"{alias} → {' '.join(targets)}", {"alias": alias, "targets": targets})
+    from mailraft.cluster.operate import alias_table
+
+    name = await alias_table.set_alias(it.client, alias, targets, force=force)
+    it.tell(f"{name} → {' '.join(targets)}", {"alias": name, "targets": targets})
 
 
 @aliases.command("list")
@@ -41,19 +48,16 @@ async def set_(
 async def list_aliases(
     it: Session,
     account: Annotated[
-        str, typer.Argument(metavar="ACCOUNT", help="Only aliases that lead to it.")
+        str, typer.Argument(metavar="ACCOUNT", help="Only aliases that have this target.")
     ] = "",
 ) -> None:
-    """List aliases and what they stand for.
+    """List aliases and their targets.
 
     Example: mailraft alias list alice
     """
-    found = [
-        (each.name, list(each.targets))
-        async for each in it.client.list_aliases(page_size=PAGE_SIZE_MAX)
-        if not account or account in each.targets
-    ]
-    found.sort()
+    from mailraft.cluster.operate import alias_table
+
+    found = await alias_table.list_aliases(it.client, account)
     described = [{"alias": name, "targets": targets} for name, targets in found]
     emit(it.output, described, ("ALIAS", "TARGETS"), [(name, " ".join(to)) for name, to in found])
 
@@ -61,11 +65,11 @@ async def list_aliases(
 @aliases.command("delete")
 @client_command
 async def delete_alias(it: Session, alias: AliasArgument, dry_run: DryRunOption = False) -> None:
-    """Delete an alias. Accounts and their mail stay.
+    """Delete an alias. Accounts and their mail are not affected.
 
     Example: mailraft alias delete info@example.org
     """
-    targets = list((await it.client.get_alias(alias)).targets)
-    if not dry_run:
-        await it.client.delete_alias(alias)
-    it.tell(f"deleted {alias}", {"alias": alias, "targets": targets}, dry=dry_run)
+    from mailraft.cluster.operate import alias_table
+
+    name, targets = await alias_table.delete_alias(it.client, alias, dry_run=dry_run)
+    it.tell(f"deleted {name}", {"alias": name, "targets": targets}, dry=dry_run)

@@ -1,0 +1,150 @@
+"""Validates, stores and lists aliases, including the forwarding addresses of accounts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from mailraft.client import AsyncClient, Consistency
+from mailraft.cluster.errors import ClusterError, ExitCode
+from mailraft.gateway.address_syntax import (
+    RECIPIENT_DELIMITER,
+    Address,
+    ascii_domain,
+    fold,
+    is_valid_domain,
+)
+from mailraft.gateway.addresses import Addresses, AliasLoopError
+from mailraft.gateway.directory import FORWARD_ATTRIBUTE, Entry, forwarding_targets
+from mailraft.gateway.postfix.maps import REPLY_MAX_BYTES
+from mailraft.wire import errors, limits
+
+
+class InvalidAliasError(ClusterError):
+    """Mail for the alias could not be delivered."""
+
+    exit_code = ExitCode.USAGE
+    reason = "BAD_ALIAS"
+
+
+async def set_alias(
+    client: AsyncClient, name: str, targets: Sequence[str], *, force: bool = False
+) -> str:
+    """Create or replace an alias, and return its name, which keeps an existing spelling.
+
+    Raises InvalidAliasError, and AccountExistsError if the alias would hide an account's only name.
+    """
+    _check_syntax(name, targets)
+    domain = Address.parse(name).domain
+    addresses = Addresses(client, [domain] if domain else [])
+    existing = await addresses.find_name(name)
+    entry = Entry(existing.name if existing else name, is_account=False, targets=tuple(targets))
+    if existing is not None and existing.is_account:
+        others = tuple(each for each in targets if fold(each) != fold(name))
+        if len(others) == len(targets):
+            raise errors.AccountExistsError(
+                f"{existing.name} is an account; to forward its mail, include it in the targets"
+            )
+        entry = existing._replace(targets=others)
+    if not force:
+        await _check_targets(addresses, entry)
+    if entry.is_account:
+        await _set_forwarding(client, entry.name, entry.targets)
+    else:
+        await client.set_alias(entry.name, targets)
+    return entry.name
+
+
+async def delete_alias(
+    client: AsyncClient, name: str, *, dry_run: bool = False
+) -> tuple[str, list[str]]:
+    """Delete an alias, and return its stored name and its targets. Raises AliasNotFoundError."""
+    entry = await Addresses(client).find_name(name)
+    if entry is not None and entry.is_account and entry.targets:
+        if not dry_run:
+            await _set_forwarding(client, entry.name, ())
+        return entry.name, [entry.name, *entry.targets]
+    alias = await client.get_alias(entry.name if entry else name)
+    if not dry_run:
+        await client.delete_alias(alias.name)
+    return alias.name, list(alias.targets)
+
+
+async def list_aliases(client: AsyncClient, target: str = "") -> list[tuple[str, list[str]]]:
+    """Return the sorted aliases with their targets: all, or those that have the given target."""
+    found = [
+        (alias.name, list(alias.targets))
+        async for alias in client.list_aliases(page_size=limits.PAGE_SIZE_MAX)
+    ]
+    found += [
+        (account.account_id, [account.account_id, *forwarding_targets(account)])
+        async for account in client.list_accounts(
+            page_size=limits.PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
+        )
+        if forwarding_targets(account)
+    ]
+    return sorted(
+        (name, targets)
+        for name, targets in found
+        if not target or any(_matches(each, target) for each in targets)
+    )
+
+
+def _matches(target: str, name: str) -> bool:
+    local_part, domain = Address.parse(target)
+    untagged = Address(local_part.partition(RECIPIENT_DELIMITER)[0], domain).unquoted()
+    return fold(name) in {fold(target), fold(untagged)}
+
+
+def _check_syntax(name: str, targets: Sequence[str]) -> None:
+    for text in (name, *targets):
+        address = Address.parse(text)
+        if not address.local_part and is_valid_domain(address.domain):
+            continue
+        try:
+            address.quoted()
+        except ValueError as error:
+            raise InvalidAliasError(
+                f"{text!r} is not a valid address: {error}", "give each address as one argument"
+            ) from None
+        if address.domain and "@" in address.local_part and not text.startswith('"'):
+            raise InvalidAliasError(
+                f"{text!r} contains more than one @", "give each address as one argument"
+            )
+    domain_bytes = len(Address.parse(name).domain.encode()) + 1
+    size = sum(len(each.encode()) + 2 + (0 if "@" in each else domain_bytes) for each in targets)
+    if size > REPLY_MAX_BYTES:
+        raise InvalidAliasError(
+            f"the targets exceed Postfix's limit of {REPLY_MAX_BYTES} bytes for one lookup",
+            "divide them among nested aliases",
+        )
+
+
+async def _check_targets(addresses: Addresses, entry: Entry) -> None:
+    try:
+        unresolved = await addresses.unresolved_targets(entry)
+    except AliasLoopError as error:
+        raise InvalidAliasError(str(error), "change the targets, or add --force") from None
+    # Only gateways know all local domains, so a target in another domain counts as external.
+    local_domains = {"", ascii_domain(Address.parse(entry.name).domain)}
+    unknown = [
+        each for each in unresolved if ascii_domain(Address.parse(each).domain) in local_domains
+    ]
+    if unknown:
+        raise InvalidAliasError(
+            f"there is no account or alias named {', '.join(unknown)}",
+            "correct the name, create it first, or add --force",
+        )
+
+
+async def _set_forwarding(client: AsyncClient, account_id: str, targets: Sequence[str]) -> None:
+    value = "\n".join(targets)
+    if len(value.encode()) > limits.ATTRIBUTE_MAX_BYTES:
+        raise InvalidAliasError(
+            f"the forwarding addresses of an account exceed {limits.ATTRIBUTE_MAX_BYTES} bytes",
+            "forward to an alias that contains them",
+        )
+    account = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
+    attributes = {**account.attributes, FORWARD_ATTRIBUTE: value}
+    if not targets:
+        del attributes[FORWARD_ATTRIBUTE]
+    await client.update_account(account_id, attributes=attributes, etag=account.etag)

@@ -1,0 +1,102 @@
+"""Parses, compares and formats mail addresses (RFC 5321 section 4.1.2, RFC 6531)."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from typing import Final, NamedTuple
+from urllib.parse import quote
+
+import idna
+
+RECIPIENT_DELIMITER: Final = "+"
+DOMAIN_MAX_LENGTH: Final = 255
+
+_ATOM = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~\x80-\U0010ffff-]+"
+_DOT_STRING = re.compile(rf"{_ATOM}(?:\.{_ATOM})*")
+_QUOTED_STRING = re.compile(r'"((?:[^"\\]|\\.)*)"')
+_ASCII_DOMAIN = re.compile(r"[a-z0-9_-]+(?:\.[a-z0-9_-]+)*|\[[a-z0-9:.]+\]")
+_CONTROL_OR_SURROGATE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
+_LIST_SEPARATOR = re.compile(r"[\x00-\x20\x7f,%]")
+
+
+class Address(NamedTuple):
+    """An address with an unquoted local part. A bare name has no domain, and a catch-all has no
+    local part.
+    """
+
+    local_part: str
+    domain: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> Address:
+        """Split an address whose local part may or may not be quoted."""
+        local_part, at, domain = text.rpartition("@")
+        if not at or not domain or _QUOTED_STRING.fullmatch(text):
+            local_part, domain = text, ""
+        if quoted := _QUOTED_STRING.fullmatch(local_part):
+            local_part = re.sub(r"\\(.)", r"\1", quoted[1])
+        return cls(local_part, domain)
+
+    def unquoted(self) -> str:
+        """Return the address as it appears in an account id or an alias name."""
+        return f"{self.local_part}@{self.domain}" if self.domain else self.local_part
+
+    def quoted(self) -> str:
+        """Return the address as it appears in SMTP and in an address list.
+
+        Raises ValueError if no quoting can make it a single address.
+        """
+        local_part = self.local_part
+        if not local_part or has_control_characters(local_part):
+            raise ValueError("the local part is empty or contains a control character")
+        if self.domain and not is_valid_domain(self.domain):
+            raise ValueError("the domain is not valid")
+        if not _DOT_STRING.fullmatch(local_part):
+            local_part = '"' + re.sub(r'["\\]', r"\\\g<0>", local_part) + '"'
+        return Address(local_part, self.domain).unquoted()
+
+    def with_extension(self, extension: str) -> Address:
+        """Append an address extension, as Postfix's propagate_unmatched_extensions does."""
+        if not extension:
+            return self
+        return Address(self.local_part + RECIPIENT_DELIMITER + extension, self.domain)
+
+
+def has_control_characters(text: str) -> bool:
+    """Return whether the text has control characters, or bytes that were not valid UTF-8."""
+    return _CONTROL_OR_SURROGATE.search(text) is not None
+
+
+def ascii_domain(domain: str) -> str:
+    """Return the domain in lower case and with A-labels (RFC 5890), if it has such a form."""
+    if domain.isascii() or len(domain) > DOMAIN_MAX_LENGTH:
+        return domain.lower()
+    try:
+        return idna.encode(domain, uts46=True).decode()
+    except UnicodeError:
+        return domain.lower()
+
+
+def is_valid_domain(domain: str) -> bool:
+    """Return whether this is a domain name, in either form, or an address literal."""
+    return len(domain) <= DOMAIN_MAX_LENGTH and bool(_ASCII_DOMAIN.fullmatch(ascii_domain(domain)))
+
+
+def fold(name: str) -> str:
+    """Return the form that all spellings of an address or a bare name have in common.
+
+    Spellings differ in letter case, Unicode normalization, quoting and the form of the domain.
+    """
+    local_part, domain = Address.parse(name)
+    local_part = unicodedata.normalize("NFC", local_part.casefold())
+    return Address(local_part, ascii_domain(domain)).unquoted()
+
+
+def sasl_username(account_id: str) -> str:
+    """Return the name under which Postfix knows an authenticated account.
+
+    Postfix splits the owners of a sender address at commas and white space and has no quoting, so
+    these characters are percent-encoded.
+    """
+    return _LIST_SEPARATOR.sub(lambda match: quote(match[0], safe=""), account_id)

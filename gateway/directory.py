@@ -1,0 +1,136 @@
+"""Looks up the account or alias of one address, in the search order of Postfix's virtual(5)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from mailraft.client import AsyncClient, Consistency
+from mailraft.gateway.address_syntax import (
+    RECIPIENT_DELIMITER,
+    Address,
+    ascii_domain,
+    fold,
+    has_control_characters,
+)
+from mailraft.gateway.name_index import NameIndex
+from mailraft.v1 import account_pb2
+from mailraft.wire import errors, limits
+
+# An alias cannot have the name of an account. Such an account lists the addresses that receive a
+# copy of its mail in this attribute, one per line.
+FORWARD_ATTRIBUTE: Final = "mailraft.forward"
+# For this long, an existing name can hide a new and more specific one that is not in folded form.
+INDEX_MAX_AGE_S: Final = 5.0
+
+
+class Entry(NamedTuple):
+    """An account or an alias, with the address extension that its name did not match."""
+
+    name: str
+    is_account: bool
+    targets: tuple[str, ...] = ()
+    extension: str = ""
+
+
+def forwarding_targets(account: account_pb2.Account) -> tuple[str, ...]:
+    """Return the addresses that receive a copy of the account's mail."""
+    return tuple(filter(None, account.attributes.get(FORWARD_ATTRIBUTE, "").split("\n")))
+
+
+class Directory:
+    """Serves one request, and reads each name from the store at most once during it.
+
+    In the given domains, `user@domain` maps to the name `user`. If there are none, this applies to
+    every domain. All lookups raise MailraftError if the store does not answer.
+    """
+
+    def __init__(self, mail: AsyncClient, index: NameIndex, domains: Sequence[str]) -> None:
+        self._mail, self._index = mail, index
+        self._domains = [ascii_domain(each) for each in domains]
+        self._entries: dict[str, Entry | None] = {}
+        self._assumed: dict[str, Entry] = {}
+        self._index_refreshed = False
+
+    def assume(self, entry: Entry) -> None:
+        """Answer as if the entry were stored, so that it can be checked before it is written."""
+        self._assumed[fold(entry.name)] = self._entries[entry.name] = entry
+
+    def is_local(self, domain: str) -> bool:
+        """Return whether `user@domain` maps to the name `user`."""
+        return not self._domains or ascii_domain(domain) in self._domains
+
+    def is_own_account(self, address: Address, entry: Entry) -> bool:
+        """Return whether the entry is an account that the address names without any alias."""
+        return entry.is_account and any(
+            fold(key) == fold(entry.name) for key, _ in self._search_keys(address)
+        )
+
+    async def find(self, address: Address, *, accounts_only: bool = False) -> Entry | None:
+        """Return the most specific entry that matches the address, except for a catch-all."""
+        return await self._search(list(self._search_keys(address)), accounts_only=accounts_only)
+
+    async def find_name(self, name: str) -> Entry | None:
+        """Return the entry that has this name in any spelling."""
+        return await self._search([(name, "")])
+
+    async def find_catch_all(self, domain: str) -> Entry | None:
+        """Return the alias `@domain`."""
+        return await self.find_name(f"@{domain}") if domain else None
+
+    def _search_keys(self, address: Address) -> Iterator[tuple[str, str]]:
+        if not address.local_part:
+            return
+        user, delimiter, extension = address.local_part.partition(RECIPIENT_DELIMITER)
+        domains = [address.domain]
+        if address.domain and self.is_local(address.domain):
+            domains.append("")
+        for domain in domains:
+            yield Address(address.local_part, domain).unquoted(), ""
+            if user and delimiter:
+                yield Address(user, domain).unquoted(), extension
+
+    async def _search(
+        self, keys: Sequence[tuple[str, str]], *, accounts_only: bool = False
+    ) -> Entry | None:
+        for position, (key, extension) in enumerate(keys):
+            if position == 1:
+                await self._index.refresh(INDEX_MAX_AGE_S)
+            for name in self._spellings(key):
+                entry = await self._read(name)
+                if entry is not None and (entry.is_account or not accounts_only):
+                    return entry._replace(extension=extension)
+        if keys and not self._index_refreshed:
+            # The name may have been created a moment ago, and a miss bounces mail.
+            await self._index.refresh()
+            self._index_refreshed = True
+            return await self._search(keys, accounts_only=accounts_only)
+        if keys and not self._index.is_loaded:
+            raise errors.UnavailableError("the list of accounts and aliases is not loaded yet")
+        return None
+
+    def _spellings(self, key: str) -> Iterator[str]:
+        if len(key) > limits.ALIAS_TARGET_MAX_BYTES or has_control_characters(key):
+            return
+        folded = fold(key)
+        assumed = [self._assumed[folded].name] if folded in self._assumed else []
+        for name in (key, key.lower(), folded, *assumed, *self._index.spellings(folded)):
+            if 1 <= len(name.encode()) <= limits.ACCOUNT_ID_MAX_BYTES:
+                yield name
+
+    async def _read(self, name: str) -> Entry | None:
+        if name not in self._entries:
+            self._entries[name] = await self._read_from_store(name)
+        return self._entries[name]
+
+    async def _read_from_store(self, name: str) -> Entry | None:
+        try:
+            # A lagging replica does not know a new account, and mail for it would bounce.
+            account = await self._mail.get_account(name, consistency=Consistency.LINEARIZABLE)
+        except errors.AccountNotFoundError:
+            try:
+                alias = await self._mail.get_alias(name)
+            except errors.AliasNotFoundError:
+                return None
+            return Entry(name, is_account=False, targets=tuple(alias.targets))
+        return Entry(name, is_account=True, targets=forwarding_targets(account))

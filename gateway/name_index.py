@@ -1,0 +1,105 @@
+"""Finds accounts and aliases whose names are not stored in folded form, such as `Hugo`.
+
+The store compares names exactly and distributes them by hash, so only a listing can find `Hugo`
+for `hugo`. The index holds spellings only. Callers look each one up in the store, so a stale entry
+never makes a deleted name exist.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Final
+
+from mailraft.client import AsyncClient, Consistency
+from mailraft.gateway.address_syntax import fold
+from mailraft.gateway.pacing import Pacer
+from mailraft.wire import errors, limits
+
+log = logging.getLogger(__name__)
+
+# Anybody can send mail to unknown addresses, so listings are rate-limited by a token bucket.
+NAMES_PER_S: Final = 1_000
+BURST_NAMES: Final = 10_000
+SCAN_OVERHEAD_NAMES: Final = 100
+# A listing that takes longer continues in the background.
+SCAN_WAIT_S: Final = 3.0
+ENTRIES_MAX: Final = 1_000_000
+
+
+class NameIndex:
+    """Maps folded names to their stored spellings."""
+
+    def __init__(self, mail: AsyncClient, now: Callable[[], float] = time.monotonic) -> None:
+        self._mail, self._now = mail, now
+        self._spellings: dict[str, list[tuple[int, str]]] = {}
+        self._as_of_s = -math.inf
+        self._scan: asyncio.Task[None] | None = None
+        self._scan_started_s = now()
+        self._budget_names = float(BURST_NAMES)
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether a listing has ever been completed."""
+        return self._as_of_s > -math.inf
+
+    def spellings(self, folded: str) -> Sequence[str]:
+        """Return the oldest name first, so that a new account never takes over another's mail."""
+        return [name for _, name in sorted(self._spellings.get(folded, ()))]
+
+    async def refresh(self, max_age_s: float = 0.0) -> None:
+        """List the names again if the index is older than max_age_s and the rate limit permits."""
+        required_s = self._now() - max_age_s
+        # A listing that is already running may have begun too early, so a second one may follow.
+        for _ in range(2):
+            if self._as_of_s > required_s:
+                return
+            scan = self._scan or self._start_scan()
+            if scan is None:
+                return
+            started_s = self._scan_started_s
+            await asyncio.wait([scan], timeout=max(0.0, started_s + SCAN_WAIT_S - self._now()))
+            if not scan.done() or started_s >= required_s:
+                return
+
+    def _start_scan(self) -> asyncio.Task[None] | None:
+        now_s = self._now()
+        refill = (now_s - self._scan_started_s) * NAMES_PER_S
+        budget = min(BURST_NAMES, self._budget_names + refill)
+        if budget <= 0:
+            return None
+        self._budget_names, self._scan_started_s = budget - SCAN_OVERHEAD_NAMES, now_s
+        self._scan = asyncio.create_task(self._rebuild())
+        return self._scan
+
+    async def _rebuild(self) -> None:
+        spellings: dict[str, list[tuple[int, str]]] = {}
+        pacer = Pacer()
+        try:
+            async for created_time_ms, name in self._list_names():
+                self._budget_names -= 1
+                if (folded := fold(name)) != name:
+                    spellings.setdefault(folded, []).append((created_time_ms, name))
+                if len(spellings) >= ENTRIES_MAX:
+                    log.warning("too many names are not in lower case; some must match exactly")
+                    break
+                await pacer.checkpoint()
+        except errors.MailraftError as error:
+            log.warning("cannot list accounts and aliases to match names in any case: %s", error)
+            # A missing permission is permanent, and must not defer unknown recipients for ever.
+            if not isinstance(error, errors.PermissionDeniedError):
+                return
+        finally:
+            self._scan = None
+        self._spellings, self._as_of_s = spellings, self._scan_started_s
+
+    async def _list_names(self) -> AsyncIterator[tuple[int, str]]:
+        async for account in self._mail.list_accounts(
+            page_size=limits.PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
+        ):
+            yield account.created_time_ms, account.account_id
+        async for alias in self._mail.list_aliases(page_size=limits.PAGE_SIZE_MAX):
+            yield alias.created_time_ms, alias.name

@@ -1,0 +1,201 @@
+"""Addresses have the meaning that Postfix's virtual(5) gives them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from doors import open_door
+from mailraft.client import AsyncClient, errors
+from mailraft.cluster.operate import alias_table
+from mailraft.gateway import name_index
+from mailraft.gateway.address_syntax import Address, fold
+from mailraft.gateway.addresses import Addresses, AliasLoopError, LeadsElsewhereError
+from mailraft.gateway.postfix.maps import Maps
+
+DOMAINS = ["example.org", "example.net", "bücher.example"]
+
+
+@pytest.fixture
+async def store(node: str) -> AsyncIterator[AsyncClient]:
+    """Return a client of a store with the accounts alice and bob."""
+    async with AsyncClient(node, insecure=True) as client:
+        await client.create_account("bob")
+        yield client
+
+
+async def query(addresses: Addresses, request: bytes) -> str:
+    """Send one socketmap request and return the reply."""
+    async with open_door(Maps(addresses).serve) as port:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(b"%d:%s," % (len(request), request))
+        length = int((await reader.readuntil(b":"))[:-1])
+        reply = await reader.readexactly(length)
+        writer.close()
+    return reply.decode()
+
+
+@pytest.mark.parametrize(
+    "spellings",
+    [
+        ("hugo@example.org", "HUGO@Example.ORG", '"Hugo"@example.org', '"h\\ugo"@example.org'),
+        ("a@xn--bcher-kva.example", "a@BÜCHER.example", "a@XN--BCHER-KVA.example"),
+        ("jörg", "JÖRG", "jo\u0308rg"),
+    ],
+)
+def test_spellings_fold_to_one_name(spellings: tuple[str, ...]) -> None:
+    """Case, quoting, normalization and the form of the domain do not matter."""
+    assert {fold(each) for each in spellings} == {spellings[0]}
+
+
+@pytest.mark.parametrize("local_part", ["a b", "a,b", 'a"b', "a\\b", "a@b", "a..b", "<a>", '"a"'])
+def test_quoting_is_reversible(local_part: str) -> None:
+    """A local part with special characters remains one local part."""
+    address = Address(local_part, "example.org")
+    assert address.quoted().startswith('"')
+    assert Address.parse(address.quoted()) == address
+
+
+async def test_forward_and_keep_a_copy(store: AsyncClient) -> None:
+    """Each target is served by either Postfix or LMTP, and the user keeps the address."""
+    addresses = Addresses(store, DOMAINS)
+    for own in ("alice", "Alice@example.org"):
+        await store.set_alias("alice@example.org", [own, "bob", "a@example.com"])
+        tagged = "alice+x@example.org"
+        assert await addresses.targets_of(tagged) == [tagged, "a+x@example.com"]
+        assert await addresses.places(tagged) == (("alice", "x"), ("bob", "x"))
+        assert await addresses.login_account("alice@example.org") == "alice"
+    await store.set_alias("bob@example.org", ["bob", "alice@example.org"])
+    assert set(await addresses.places("bob@example.org")) == {("alice", ""), ("bob", "")}
+    await store.set_alias("alice@example.org", ["a@example.com"])
+    with pytest.raises(LeadsElsewhereError):
+        await addresses.places("alice@example.org")
+    assert await addresses.login_account("alice@example.org") == "alice"
+    assert await addresses.senders("alice@example.org") == ["alice"]
+
+
+async def test_an_account_named_by_its_address_can_forward(store: AsyncClient) -> None:
+    """The forwarding is listed and deleted like an alias, and ends with the account."""
+    addresses, dora = Addresses(store, DOMAINS), "dora@example.org"
+    targets = [dora, "d@example.com"]
+    await store.create_account(dora, attributes={"team": "sales"})
+    with pytest.raises(errors.AccountExistsError):
+        await alias_table.set_alias(store, dora, targets[1:])
+    await alias_table.set_alias(store, dora, targets)
+    assert await addresses.targets_of(dora) == targets
+    assert await addresses.places(dora) == ((dora, ""),)
+    assert await alias_table.list_aliases(store) == [(dora, targets)]
+    assert await alias_table.delete_alias(store, dora) == (dora, targets)
+    assert dict((await store.get_account(dora)).attributes) == {"team": "sales"}
+    await alias_table.set_alias(store, dora, targets)
+    await store.delete_account(dora)
+    await store.create_account(dora)
+    assert await addresses.targets_of(dora) == []
+
+
+async def test_a_bare_target_never_reaches_another_account(store: AsyncClient) -> None:
+    """`bob@example.net` may belong to somebody other than `bob`."""
+    await store.create_account("bob@example.net")
+    await store.set_alias("sales@example.net", ["bob", "s@example.com"])
+    found = await Addresses(store, DOMAINS).targets_of("sales@example.net")
+    assert found == ["bob@example.org", "s@example.com"]
+    addresses = Addresses(store, ["example.net"])
+    assert await addresses.targets_of("sales@example.net") == ["sales@example.net", "s@example.com"]
+    assert await addresses.places("sales@example.net") == (("bob", ""),)
+
+
+async def test_names_match_in_any_spelling(store: AsyncClient) -> None:
+    """A new name is found at once, a deleted one is not, and the oldest spelling has priority."""
+    addresses = Addresses(store, DOMAINS)
+    assert await addresses.places("hugo@example.org") == ()
+    await store.create_account("Hugo")
+    await store.set_alias("Info@Bücher.example", ["hugo"])
+    await store.create_account("HUGO")
+    for each in ("hugo@example.org", "hUGO+@xn--bcher-kva.example", "info@xn--bcher-kva.example"):
+        assert await addresses.places(each) == (("Hugo", ""),)
+    assert await addresses.login_account("HUGO") == "HUGO"
+    await store.delete_account("Hugo")
+    await store.delete_account("HUGO")
+    assert await addresses.places("hugo@example.org") == ()
+
+
+async def test_unknown_addresses_cannot_force_unlimited_listings(
+    store: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Listings stop when the budget is used up, and resume when time has passed."""
+    monkeypatch.setattr(name_index, "BURST_NAMES", 2 * name_index.SCAN_OVERHEAD_NAMES)
+    now_s = 0.0
+    index = name_index.NameIndex(store, lambda: now_s)
+    for _ in range(3):
+        await index.refresh()
+    await store.create_account("Hugo")
+    await index.refresh()
+    assert index.spellings("hugo") == []
+    now_s += 1
+    await index.refresh()
+    assert index.spellings("hugo") == ["Hugo"]
+
+
+async def test_a_catch_all_affects_delivery_only(store: AsyncClient) -> None:
+    """It is neither a login name nor a sender address, also when another alias leads to it."""
+    await store.set_alias("@example.org", ["bob"])
+    await store.set_alias("@example.net", ["@example.com"])
+    await store.set_alias("old@example.org", ["gone@example.org"])
+    addresses = Addresses(store, DOMAINS)
+    for each in ("whoever+x@example.org", "old@example.org"):
+        assert await addresses.places(each) == (("bob", ""),)
+        assert await addresses.login_account(each) == ""
+        assert await addresses.senders(each) == []
+    assert await addresses.login_account("@example.org") == ""
+    assert await addresses.targets_of("x+y@example.net") == ["x+y@example.com"]
+
+
+async def test_broken_aliases(store: AsyncClient) -> None:
+    """A loop is an error, and an alias without an existing target is an unknown user."""
+    await store.set_alias("a", ["b"])
+    await store.set_alias("b", ["a+x", "bob"])
+    await store.set_alias("typo@example.org", ["alcie"])
+    addresses = Addresses(store, DOMAINS)
+    with pytest.raises(AliasLoopError):
+        await addresses.places("a@example.org")
+    assert await addresses.login_account("a") == ""
+    assert not await addresses.is_known("typo@example.org")
+    assert await addresses.targets_of("typo@example.org") == []
+
+
+async def test_names_remain_single_values_in_socketmap_replies(store: AsyncClient) -> None:
+    """No name adds a recipient, an owner or a line, and no reply exceeds Postfix's limit."""
+    await store.create_account("x, bob")
+    await store.set_alias("odd", ["x, bob"])
+    await store.set_alias("line", ["a\nb@example.com"])
+    await store.set_alias("domain", ["a@example.com, bob"])
+    addresses = Addresses(store, DOMAINS)
+    assert await query(addresses, b"aliases odd@example.org") == 'OK "x, bob"@example.org'
+    assert await query(addresses, b"senders odd@example.org") == "OK x%2C%20bob"
+    for name in (b"line", b"domain"):
+        assert (await query(addresses, b"aliases %s@example.org" % name)).startswith("TEMP an ")
+    for key in (b"bob+\n@example.org", b"bob+\xff@example.org"):
+        assert await query(addresses, b"mailboxes " + key) == "NOTFOUND "
+    assert (await query(addresses, b"a\n\xff b")).isprintable()
+    await store.set_alias("large", [f"{number:0500}@example.com" for number in range(200)])
+    assert (await query(addresses, b"aliases large@example.org")).startswith("TEMP the result")
+
+
+async def test_targets_are_checked_when_they_are_set(store: AsyncClient) -> None:
+    """Unknown names, loops and malformed addresses are refused, and nothing is stored."""
+    await alias_table.set_alias(store, "@example.org", ["bob"])
+    await alias_table.set_alias(store, "team@example.org", ["Alice+x", "t@example.com"])
+    await alias_table.set_alias(store, "all@example.org", ["team", "bob@example.org"])
+    await alias_table.set_alias(store, "bob@example.org", ["bob@example.org", "b@example.com"])
+    before = await alias_table.list_aliases(store)
+    for target in (
+        *("alcie", "alcie@example.org", "all@example.org", "TEAM@example.org"),
+        *("a@example.com,b@example.com", "a@example.com b", "a\nb@example.com", ""),
+    ):
+        with pytest.raises(alias_table.InvalidAliasError):
+            await alias_table.set_alias(store, "team@example.org", [target])
+    assert await alias_table.list_aliases(store) == before
+    name = await alias_table.set_alias(store, "Team@example.org", ["later"], force=True)
+    assert name == "team@example.org"
