@@ -5,14 +5,22 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
-from mailraft.client import AsyncClient, MailraftError
+from mailraft.client import AsyncClient, MailraftError, errors
 from mailraft.gateway.imap import settings
-from mailraft.gateway.imap.errors import BadError, ByeError, ImapError, NoError, of_store
+from mailraft.gateway.imap.errors import (
+    ACCOUNT_DELETED,
+    BadError,
+    ByeError,
+    ImapError,
+    NoError,
+    of_store,
+    printable,
+)
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import parser
 from mailraft.gateway.imap.grammar.output import Output
@@ -25,6 +33,8 @@ from mailraft.gateway.imap.mailbox.selected import Selected
 from mailraft.gateway.imap.search.updates import Updates
 from mailraft.gateway.imap.watching import AGAIN_S, Watching
 from mailraft.gateway.metrics import GatewayMetrics
+from mailraft.gateway.pacing import paced
+from mailraft.v1 import change_pb2
 
 if TYPE_CHECKING:
     from mailraft.gateway.logins import Logins
@@ -33,10 +43,9 @@ T = TypeVar("T")
 Handler = Callable[["Connection", Any], Awaitable[str]]
 """Does a command; what is said behind OK."""
 
-# Begin with what is new, so that their answers show it.
+# These commands read the changes of the mailbox before they respond, instead of afterwards.
 _READS = (c.Fetch, c.Search, c.Thread, c.Select)
-# Sequence numbers must not change while one of these is answered (RFC 9051 section 7.5.1).
-_KEEPS_NUMBERS = (c.Fetch, c.Store, c.Search, c.Thread)
+_BEFORE_LOGIN = (c.Capability, c.Noop, c.Logout, c.Id, c.StartTls, c.Authenticate, c.Login)
 # Routers on the way forget connections on which nothing is said.
 _SAY_SOMETHING_S = 120.0
 
@@ -62,13 +71,13 @@ class Shared:
 
 
 class Notifier(Protocol):
-    """What a client wants to be told without asking (NOTIFY)."""
+    """Sends the events that a client has requested with NOTIFY."""
 
-    async def tell(self, idling: bool) -> None:
-        """The account has changed."""
+    async def send_events(self, idling: bool) -> None:
+        """Send the events that occurred since the last call."""
 
-    async def tell_arrived(self, arrived: uids.Ranges) -> None:
-        """These came into the open mailbox."""
+    async def send_new_messages(self, arrived: uids.Ranges) -> None:
+        """Send the requested data of messages that arrived in the selected mailbox."""
 
 
 class Connection:
@@ -93,6 +102,7 @@ class Connection:
         # What has to wait until the client has the answer: how both talk changes with it.
         self.afterwards: Callable[[], Awaitable[None]] | None = None
         self._errors = 0
+        self._defer_fetch_responses = False
         self._resources = ExitStack()  # Released when the connection ends.
         self._login_until_s = time.monotonic() + self.settings.login_timeout_s
 
@@ -143,7 +153,7 @@ class Connection:
         if "CONDSTORE" not in self.enabled:
             self.enabled.add("CONDSTORE")
             if self.selected is not None:
-                self.out.untagged(f"OK [HIGHESTMODSEQ {self.selected.modseq}] The last change")
+                self.send_highest_modseq()
 
     async def run(self, greeting: str) -> None:
         """Until the client goes, or has to."""
@@ -157,7 +167,7 @@ class Connection:
                     await asyncio.sleep(0)
             await self.out.flush()
         except ByeError as error:
-            self.out.untagged("BYE ", _text(error))
+            self.out.untagged("BYE ", error.response_text())
             await self.out.flush()
         except asyncio.CancelledError:
             if self.waiting:
@@ -191,16 +201,22 @@ class Connection:
                     self.out.untagged("OK Still here")
             return done.result()
         finally:
-            if not done.cancel():
-                done.exception()  # seen: the client went while news were told
+            # The stream allows one reader at a time, so the read must end before the next begins.
+            if done.cancel():
+                await asyncio.wait([done])
+            if not done.cancelled():
+                done.exception()  # Retrieve it, or asyncio logs a disconnect as an error.
 
     async def _tell_unasked(self, idling: bool) -> None:
         self.changed.clear()
         try:
             if self.notifier is not None:
-                await self.notifier.tell(idling)
+                await self.notifier.send_events(idling)
+                self._correct_highest_modseq()
             elif self.selected is not None:
                 await self.tell_news(expunges=True)
+        except errors.AccountNotFoundError:
+            raise ByeError(ACCOUNT_DELETED) from None
         except MailraftError:
             asyncio.get_running_loop().call_later(AGAIN_S, self.changed.set)
 
@@ -250,67 +266,154 @@ class Connection:
             self._errors += isinstance(error, BadError)
             if self._errors > settings.ERRORS_MAX:
                 raise ByeError("Too many commands that cannot be understood") from None
+        except errors.AccountNotFoundError:
+            raise ByeError(ACCOUNT_DELETED) from None
         except MailraftError as error:
             self._refuse(tag, of_store(error))
         else:
             self._errors = 0
-            self.out.line(tag, " OK ", text)
+            self._send_tagged(tag, f"OK {text}")
             self.shared.metrics.answers.labels("OK").inc()
             if self.afterwards is not None:
                 await self.out.flush()
                 then, self.afterwards = self.afterwards, None
                 await then()
 
+    def _send_tagged(self, tag: str, response: str) -> None:
+        self._correct_highest_modseq()
+        self.out.line(printable(tag), " ", response)
+        if self.selected is not None and tag != "*":
+            self.selected.exposed_modseq = 0
+            if self.notifier is not None and self.selected.gone:
+                self.changed.set()  # NOTIFY may send the expunges between commands.
+
     def _refuse(self, tag: str, error: ImapError) -> None:
-        self.out.line(tag, f" {error.word} ", _text(error))
+        self._send_tagged(tag, f"{error.word} {error.response_text()}")
         outcome = error.code if error.code == "UNAVAILABLE" else error.word
         self.shared.metrics.answers.labels(outcome).inc()
 
     async def _do(self, command: c.Command) -> str:
-        allowed = (c.Capability, c.Noop, c.Logout, c.Id, c.StartTls, c.Authenticate, c.Login)
-        if not self.account and not isinstance(command, allowed):
+        if not self.account and not isinstance(command, _BEFORE_LOGIN):
             raise BadError("Log in first")
         began_s = time.monotonic()
         if self.selected is not None:
             self.selected.known = None
-        text = await self.shared.handlers[type(command)](self, command)
+        handler = self.shared.handlers[type(command)]
+        if isinstance(command, c.Fetch):
+            text = await self._fetch(handler, command)
+        else:
+            text = await handler(self, command)
         if self.selected is not None and not isinstance(command, _READS):
             try:
-                await self.tell_news(expunges=not isinstance(command, _KEEPS_NUMBERS))
+                await self.tell_news(not isinstance(command, c.Store) or command.numbers.by_uid)
             except MailraftError:
-                # What the command did is done, and the next one tells the news. Who asks for
-                # nothing else has to hear that there is no answer.
+                # The command has succeeded, and the next one sends the updates. NOOP has no
+                # other purpose, so it fails.
                 if isinstance(command, c.Noop):
                     raise
-            else:
-                if isinstance(command, c.Expunge) and "QRESYNC" in self.enabled:
-                    text = f"[HIGHESTMODSEQ {self.selected.modseq}] {text}"
+            removes = isinstance(command, c.Expunge) or (
+                isinstance(command, c.Copy) and command.move
+            )
+            if removes and "QRESYNC" in self.enabled:  # RFC 7162, 3.2.7 and RFC 6851, 4.4
+                text = f"[HIGHESTMODSEQ {self.selected.synchronized_modseq}] {text}"
         if not isinstance(command, c.Idle):
             took = self.shared.metrics.commands.labels(type(command).__name__)
             took.observe(time.monotonic() - began_s)
         return text
 
-    async def tell_news(self, expunges: bool) -> None:
-        """What changed in the open mailbox. expunges: sequence numbers may change now."""
+    async def _fetch(self, handler: Handler, command: c.Fetch) -> str:
+        """Run a FETCH, and send unsolicited FETCH responses after the requested ones.
+
+        Some clients, such as getmail, take the first FETCH response for the one they requested.
+        """
+        selected = self.mailbox()
+        self._defer_fetch_responses = True
+        try:
+            text = await handler(self, command)
+        finally:
+            self._defer_fetch_responses = False
+        selected.drop_superseded_flags()
+        with suppress(MailraftError):  # The next command sends what is still pending.
+            if selected.pending_flags and selected.exposed_modseq > selected.modseq:
+                # The FETCH has sent newer flags, which the pending ones must not overwrite.
+                await self.tell_news(expunges=command.numbers.by_uid)
+            else:
+                await self._send_pending_fetch_responses()
+        return text
+
+    async def tell_news(self, expunges: bool, *, flag_changes: bool = True) -> None:
+        """Read the changes of the selected mailbox and send the untagged responses for them.
+
+        Expunges and flag changes that are not allowed now stay pending for a later call.
+        """
         selected = self.mailbox()
         news = await selected.news(self.mail)
         self.tell_keywords(selected.met_keywords)
-        selected.gone = uids.joined([*selected.gone, *news.vanished])
+        selected.gone = uids.added(selected.gone, news.vanished)
+        async for change in paced(news.changed):
+            selected.pending_flags[change.uid] = change
         if expunges and selected.gone:
-            self.tell_vanished(selected.gone)
-            selected.gone = []
+            await self._send_expunges()
+        if not selected.gone:
+            selected.expunges_modseq = selected.modseq
         if news.arrived:
             selected.map.add(news.arrived)
             self.out.untagged(f"{len(selected.map)} EXISTS")
         self.tell_recent(news.arrived)
-        for change in news.changed:
-            if number := selected.map.number(change.uid):
-                told = selected.flags_of(change.uid, change.keywords, change.deleted)
-                self.tell_flags(number, change.uid, told, change.modseq)
-                await self.out.room()
+        selected.pending_arrivals = uids.added(selected.pending_arrivals, news.arrived)
+        if not self._defer_fetch_responses:
+            await self._send_pending_fetch_responses(flag_changes)
         await self.updates.tell_news(selected, news)
-        if news.arrived and self.notifier is not None:
-            await self.notifier.tell_arrived(news.arrived)
+
+    async def _send_pending_fetch_responses(self, flag_changes: bool = True) -> None:
+        selected = self.mailbox()
+        selected.drop_superseded_flags()
+        if flag_changes:
+            pending, selected.pending_flags = selected.pending_flags, {}
+            await self.send_flag_changes(pending.values())
+        if not selected.pending_flags:
+            selected.flags_modseq = selected.modseq
+        arrived, selected.pending_arrivals = selected.pending_arrivals, []
+        if arrived and self.notifier is not None:
+            await self.notifier.send_new_messages(uids.common(arrived, selected.map.ranges))
+
+    async def send_flag_changes(self, changes: Iterable[change_pb2.MailboxChange]) -> None:
+        """Send a FETCH response for each changed message that the client knows."""
+        selected = self.mailbox()
+        async for change in paced(changes):
+            if number := selected.map.number(change.uid):
+                names = selected.flags_of(change.uid, change.keywords, change.deleted)
+                self.tell_flags(number, change.uid, names, change.modseq)
+                await self.out.room()
+
+    async def _send_expunges(self) -> None:
+        selected = self.mailbox()
+        gone, selected.gone = selected.gone, []
+        self.updates.tell_vanished(selected, gone)
+        if "QRESYNC" in self.enabled:
+            self.out.untagged("VANISHED ", uids.written(gone))
+        else:
+            # In descending order, each response leaves the remaining sequence numbers valid.
+            descending = (uid for first, last in gone[::-1] for uid in range(last, first - 1, -1))
+            async for uid in paced(descending):
+                self.out.untagged(f"{selected.map.number(uid)} EXPUNGE")
+                await self.out.room()
+        selected.map.remove(gone)
+
+    def _correct_highest_modseq(self) -> None:
+        """Lower the client's HIGHESTMODSEQ if a response carried a MODSEQ above an unsent change.
+
+        The client would otherwise skip that change when it resynchronizes (RFC 7162 section 3.2).
+        """
+        selected = self.selected
+        if selected is not None and "CONDSTORE" in self.enabled:
+            selected.drop_superseded_flags()
+            if selected.exposed_modseq > selected.synchronized_modseq:
+                self.send_highest_modseq()
+
+    def send_highest_modseq(self) -> None:
+        """Send the MODSEQ up to which the client has received all changes."""
+        self.out.untagged(f"OK [HIGHESTMODSEQ {self.mailbox().synchronized_modseq}] Highest")
 
     def tell_recent(self, arrived: uids.Ranges) -> None:
         """How many nobody else has, of these and those before, if the client knows the flag."""
@@ -328,17 +431,6 @@ class Connection:
             self.out.untagged(f"{uids.count(known)} RECENT")
         selected.recent = known
 
-    def tell_vanished(self, ranges: uids.Ranges) -> None:
-        """Messages that are no more; from the last on, so that the other numbers hold."""
-        selected = self.mailbox()
-        self.updates.tell_vanished(selected, ranges)
-        if "QRESYNC" in self.enabled:
-            self.out.untagged("VANISHED ", uids.written(ranges))
-        else:
-            for uid in reversed(list(uids.each(ranges))):
-                self.out.untagged(f"{selected.map.number(uid)} EXPUNGE")
-        selected.map.remove(ranges)
-
     def tell_flags(
         self, number: int, uid: int, told: list[str], modseq: int, *, by_uid: bool = False
     ) -> None:
@@ -349,6 +441,7 @@ class Connection:
             items = f"UID {uid} {items}"
         if "CONDSTORE" in self.enabled:
             items += f" MODSEQ ({modseq})"
+            self.mailbox().note_modseq(modseq)
         self.out.untagged(f"{number} FETCH ({items})")
 
     def tell_keywords(self, told: Iterable[str]) -> None:
@@ -367,9 +460,3 @@ class Connection:
         self.out.untagged(f"FLAGS ({known})")
         permanent = "" if selected.read_only else f"{known} \\*"
         self.out.untagged(f"OK [PERMANENTFLAGS ({permanent})] Flags that stay")
-
-
-def _text(error: ImapError) -> str:
-    """On one line, whatever of the client's words it has."""
-    text = " ".join(error.text.split()).encode("ascii", "replace").decode()
-    return f"[{error.code}] {text}" if error.code else text

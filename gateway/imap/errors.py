@@ -1,12 +1,19 @@
-"""How a command ends that does not end with OK, and a connection."""
+"""Errors that end a command with NO or BAD, or a connection with BYE."""
 
 from __future__ import annotations
 
+import re
+from typing import Final
+
 from mailraft.client import errors
+
+ACCOUNT_DELETED: Final = "The account was deleted"
+_TEXT_MAX_CHARS: Final = 500
+_UNPRINTABLE: Final = re.compile(r"[^ -~]")
 
 
 class ImapError(Exception):
-    """code: as RFC 5530 has it, without brackets."""
+    """An error with an optional response code (RFC 5530), given without brackets."""
 
     word = ""
 
@@ -14,23 +21,37 @@ class ImapError(Exception):
         super().__init__(text)
         self.text, self.code = text, code
 
+    def response_text(self) -> str:
+        """Format the code and the text. Client input in them cannot change the response syntax."""
+        text = printable(" ".join(self.text[:_TEXT_MAX_CHARS].split())) or "Error"
+        if text.endswith("}"):  # Clients would take "{5}" for the start of a literal.
+            text += "."
+        if self.code:
+            return f"[{printable(self.code).replace(']', '?')}] {text}"
+        return f"Error: {text}" if text.startswith("[") else text
+
 
 class NoError(ImapError):
-    """The command cannot be done."""
+    """The command failed."""
 
     word = "NO"
 
 
 class BadError(ImapError):
-    """The command cannot be understood."""
+    """The command is malformed, or is not valid in this state."""
 
     word = "BAD"
 
 
 class ByeError(ImapError):
-    """The connection cannot go on."""
+    """The server closes the connection."""
 
     word = "BYE"
+
+
+def printable(text: str) -> str:
+    """Replace each character that is not printable ASCII with a question mark."""
+    return _UNPRINTABLE.sub("?", text)
 
 
 _CODES: tuple[tuple[type[errors.MailraftError], str], ...] = (
@@ -47,7 +68,7 @@ _CODES: tuple[tuple[type[errors.MailraftError], str], ...] = (
 
 
 def of_store(error: errors.MailraftError) -> NoError:
-    """What a client is told of an error of the store. Anything else may pass by itself."""
+    """Translate an error of the store. Errors without a response code count as temporary."""
     for kind, code in _CODES:
         if isinstance(error, kind):
             return NoError(" ".join(str(error).split()) or code, code)

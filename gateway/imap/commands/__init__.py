@@ -5,6 +5,7 @@ from __future__ import annotations
 from mailraft.gateway.imap.commands import (
     appending,
     changing,
+    copying,
     fetching,
     idling,
     listing,
@@ -25,6 +26,7 @@ HANDLERS: dict[type, Handler] = {
     **appending.HANDLERS,
     **fetching.HANDLERS,
     **changing.HANDLERS,
+    **copying.HANDLERS,
     **searching.HANDLERS,
     **idling.HANDLERS,
     **notifying.HANDLERS,

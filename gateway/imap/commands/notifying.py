@@ -1,7 +1,8 @@
-"""NOTIFY: news of any mailboxes, between commands (RFC 5465)."""
+"""NOTIFY: events of any mailbox, sent between commands (RFC 5465)."""
 
 from __future__ import annotations
 
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from mailraft.client.paths import SEPARATOR
@@ -10,107 +11,161 @@ from mailraft.gateway.imap.commands.mailboxes import tell_status
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import folders, uids
+from mailraft.gateway.pacing import paced
 from mailraft.v1 import mailbox_pb2
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
 
-_Known = tuple[str, mailbox_pb2.Mailbox]  # under its path
-
 
 async def _notify(connection: Connection, command: c.Notify) -> str:
     if not command.groups:
         connection.notifier = None
-        return "Nothing is told"
-    notifier = _Notifier(connection, command.groups)
-    await notifier.begin(command.status)
+        return "Notifications disabled"
+    current = await folders.read(connection.mail, connection.account)
+    notifier = _Notifier(connection, command.groups, current)
+    if command.status:
+        await notifier.send_initial_status()
     connection.notifier = notifier
-    return "News will be told"
+    return "Notifications enabled"
+
+
+class _EventFilter:
+    """Determines which events the client has requested for a mailbox that is not selected."""
+
+    def __init__(self, groups: tuple[c.EventGroup, ...]) -> None:
+        self._groups = [(group, frozenset(group.names)) for group in groups]
+
+    def events(self, path: str, subscribed: bool) -> frozenset[str]:
+        """Return the events of all matching groups, up to the first one that specifies NONE."""
+        lineage = list(accumulate(path.split(SEPARATOR), lambda a, b: a + SEPARATOR + b))
+        events: frozenset[str] = frozenset()
+        for group, names in self._groups:
+            if (
+                group.kind in ("PERSONAL", "INBOXES")  # Mail can be delivered to any mailbox.
+                or (group.kind == "SUBSCRIBED" and subscribed)
+                or path in names
+                or (group.kind == "SUBTREE" and not names.isdisjoint(lineage))
+            ):
+                if not group.events:
+                    break
+                events |= group.events
+        return events
 
 
 class _Notifier:
-    """Compares all mailboxes with what they were, whenever the account has changed."""
+    """Compares all mailboxes with their previous state whenever the account has changed."""
 
-    def __init__(self, connection: Connection, groups: tuple[c.EventGroup, ...]) -> None:
-        self._connection, self._groups = connection, groups
-        self._of_selected = next((it for it in groups if it.kind.startswith("SELECTED")), None)
-        self._known: dict[str, _Known] = {}  # by id
-
-    async def begin(self, status: bool) -> None:
-        self._known = await self._read()
-        for path, mailbox in self._known.values() if status else ():
-            await self._tell_status(path, mailbox, self._events(path, mailbox))
-
-    async def tell(self, idling: bool) -> None:
-        connection, asked = self._connection, self._of_selected
-        if connection.selected is not None and asked is not None and asked.events:
-            await connection.tell_news(expunges=idling or asked.kind == "SELECTED")
-        before, self._known = self._known, await self._read()
-        for mailbox_id, (path, mailbox) in before.items():
-            if mailbox_id not in self._known and "MAILBOXNAME" in self._events(path, mailbox):
-                self._tell_name(path, "\\NonExistent")
-        for mailbox_id, now in self._known.items():
-            if now != before.get(mailbox_id):
-                await self._tell_change(before.get(mailbox_id), *now)
-
-    async def tell_arrived(self, arrived: uids.Ranges) -> None:
-        if self._of_selected is not None and self._of_selected.items:
-            await tell_messages(self._connection, arrived, self._of_selected.items, seen=False)
-
-    async def _read(self) -> dict[str, _Known]:
-        found = await folders.read(self._connection.mail, self._connection.account)
-        return {each.id: (path, each) for path, each in found.by_path.items()}
-
-    def _events(self, path: str, mailbox: mailbox_pb2.Mailbox) -> frozenset[str]:
-        """What is asked of a mailbox: the first group that means it counts."""
-        for group in self._groups:
-            below = tuple(name + SEPARATOR for name in group.names if group.kind == "SUBTREE")
-            if (
-                group.kind in ("PERSONAL", "INBOXES")  # mail may be delivered to any
-                or (group.kind == "SUBSCRIBED" and mailbox.subscribed)
-                or path in group.names
-                or path.startswith(below)
-            ):
-                return group.events
-        return frozenset()
-
-    async def _tell_change(
-        self, before: _Known | None, path: str, now: mailbox_pb2.Mailbox
+    def __init__(
+        self, connection: Connection, groups: tuple[c.EventGroup, ...], current: folders.Folders
     ) -> None:
-        new = mailbox_pb2.Mailbox(uid_next=1, highest_modseq=now.highest_modseq)
-        old_path, old = before or ("", new)
-        came = now.uid_next - old.uid_next
-        happened = {
-            "MAILBOXNAME": path != old_path,
-            "SUBSCRIPTIONCHANGE": now.subscribed != old.subscribed,
-            "MESSAGENEW": came > 0,
-            "MESSAGEEXPUNGE": now.total_messages < old.total_messages + came,
-            "FLAGCHANGE": now.highest_modseq != old.highest_modseq,
-        }
-        asked = self._events(path, now) | (self._events(*before) if before else frozenset())
-        events = frozenset(each for each in asked if happened[each])
-        if events & {"MAILBOXNAME", "SUBSCRIPTIONCHANGE"}:
-            renamed_from = old_path if old_path != path else ""
-            self._tell_name(path, "\\Subscribed" * now.subscribed, renamed_from)
-        await self._tell_status(path, now, events)
+        self._connection, self._filter, self._folders = connection, _EventFilter(groups), current
+        self._selected_group = next((it for it in groups if it.kind.startswith("SELECTED")), None)
 
-    def _tell_name(self, path: str, attribute: str, old_path: str = "") -> None:
-        utf8 = self._connection.utf8
+    async def send_initial_status(self) -> None:
+        async for path, mailbox in paced(self._folders.by_path.items()):
+            await self._send_status(path, mailbox, self._filter.events(path, mailbox.subscribed))
+
+    async def send_events(self, idling: bool) -> None:
+        connection, group = self._connection, self._selected_group
+        if connection.selected is not None and group is not None and group.events:
+            await connection.tell_news(
+                expunges=idling or group.kind == "SELECTED",
+                flag_changes="FLAGCHANGE" in group.events,
+            )
+        before = self._folders
+        self._folders = await folders.read(connection.mail, connection.account)
+        await self._send_name_events(before)
+        await self._send_subscription_events(before)
+        await self._send_message_events(before)
+
+    async def send_new_messages(self, arrived: uids.Ranges) -> None:
+        if self._selected_group is not None and self._selected_group.items:
+            await tell_messages(self._connection, arrived, self._selected_group.items, seen=False)
+
+    async def _send_name_events(self, before: folders.Folders) -> None:
+        """Report created, deleted and renamed mailboxes (section 5.4)."""
+        old_paths = {it.id: path async for path, it in paced(before.by_path.items())}
+        new_paths = {it.id: path async for path, it in paced(self._folders.by_path.items())}
+        parents: dict[str, None] = {}
+        async for mailbox_id in paced(old_paths | new_paths):
+            old, new = old_paths.get(mailbox_id, ""), new_paths.get(mailbox_id, "")
+            if old == new or not (
+                self._wants("MAILBOXNAME", old, before) or self._wants("MAILBOXNAME", new)
+            ):
+                continue
+            if not (old and new):
+                await self._send_list(old or new)
+                parents[(old or new).rpartition(SEPARATOR)[0]] = None
+                continue
+            was, now = before.by_path[old], self._folders.by_path[new]
+            parent = old.rpartition(SEPARATOR)[0]
+            follows_parent = (was.name, was.parent_id) == (now.name, now.parent_id)
+            if not (follows_parent and self._wants("MAILBOXNAME", parent, before)):
+                await self._send_list(new, old_path=old)
+        async for parent in paced(parents):
+            if parent in before.by_path and (mailbox := self._folders.by_path.get(parent)):
+                has_children = mailbox.id in self._folders.parents
+                await self._send_list(
+                    parent, "\\HasChildren" if has_children else "\\HasNoChildren"
+                )
+
+    async def _send_subscription_events(self, before: folders.Folders) -> None:
+        """Report names that were subscribed or unsubscribed (section 5.5)."""
+        async for path in paced(sorted(_subscriptions(before) ^ _subscriptions(self._folders))):
+            if "SUBSCRIPTIONCHANGE" in self._filter.events(path, subscribed=True):
+                await self._send_list(path)
+
+    async def _send_message_events(self, before: folders.Folders) -> None:
+        """Report changes of the messages in mailboxes that are not selected (sections 5.1-5.3)."""
+        previous = {it.id: it async for it in paced(before.by_path.values())}
+        async for path, now in paced(self._folders.by_path.items()):
+            empty = mailbox_pb2.Mailbox(uid_next=1, highest_modseq=now.highest_modseq)
+            old = previous.get(now.id, empty)
+            arrived = now.uid_next - old.uid_next
+            occurred = {
+                "MESSAGENEW": arrived > 0,
+                "MESSAGEEXPUNGE": now.total_messages < old.total_messages + arrived,
+                "FLAGCHANGE": now.highest_modseq != old.highest_modseq,
+            }
+            if events := frozenset(event for event, holds in occurred.items() if holds):
+                wanted = self._filter.events(path, now.subscribed)
+                await self._send_status(path, now, events & wanted)
+
+    def _wants(self, event: str, path: str, among: folders.Folders | None = None) -> bool:
+        mailbox = (among or self._folders).by_path.get(path)
+        return mailbox is not None and event in self._filter.events(path, mailbox.subscribed)
+
+    async def _send_list(self, path: str, *attributes: str, old_path: str = "") -> None:
+        mailbox = self._folders.by_path.get(path)
+        if mailbox is None:
+            attributes += ("\\NonExistent",)
+        if path in self._folders.missing or (mailbox is not None and mailbox.subscribed):
+            attributes += ("\\Subscribed",)
+        out, utf8 = self._connection.out, self._connection.utf8
         old = b' ("OLDNAME" (%b))' % output.mailbox(old_path, utf8) if old_path else b""
-        begin = f'LIST ({attribute}) "{SEPARATOR}" '
-        self._connection.out.untagged(begin, output.mailbox(path, utf8), old)
+        begin = f'LIST ({" ".join(attributes)}) "{SEPARATOR}" '
+        out.untagged(begin, output.mailbox(path, utf8), old)
+        await out.room()
 
-    async def _tell_status(
+    async def _send_status(
         self, path: str, mailbox: mailbox_pb2.Mailbox, events: frozenset[str]
     ) -> None:
-        selected = self._connection.selected
+        connection = self._connection
         items: tuple[str, ...] = ()
         if events & {"MESSAGENEW", "MESSAGEEXPUNGE"}:
             items += ("MESSAGES", "UIDNEXT", "UIDVALIDITY")
+            if "CONDSTORE" in connection.enabled:
+                items += ("HIGHESTMODSEQ",)
         if "FLAGCHANGE" in events:
             items += ("UIDVALIDITY", "UNSEEN", "HIGHESTMODSEQ")
-        if items and (selected is None or selected.mailbox_id != mailbox.id):
-            await tell_status(self._connection, path, mailbox, items)
+        if items and (connection.selected is None or connection.selected.mailbox_id != mailbox.id):
+            await tell_status(connection, path, mailbox, items)
+            await connection.out.room()
+
+
+def _subscriptions(among: folders.Folders) -> set[str]:
+    return among.missing | {path for path, it in among.by_path.items() if it.subscribed}
 
 
 HANDLERS: dict[type, Handler] = {c.Notify: _notify}

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from mailraft.client import MailraftError
+from mailraft.client import MailraftError, errors
 from mailraft.client.paths import SEPARATOR
 from mailraft.gateway.imap.commands.changing import expunge_deleted
 from mailraft.gateway.imap.errors import BadError
@@ -12,6 +13,7 @@ from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import folders, opening, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
+from mailraft.gateway.pacing import paced
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
@@ -24,11 +26,11 @@ async def _select(connection: Connection, command: c.Select) -> str:
     connection.updates.clear()
     if connection.selected is not None:
         connection.selected = None
-        out.untagged("OK [CLOSED] The other mailbox is closed")
+        out.untagged("OK [CLOSED] Previous mailbox closed")
     if command.condstore:
         connection.enabled.add("CONDSTORE")
     mailbox = await folders.find(mail, account, command.mailbox)
-    index = connection.shared.indexes.of(account, mailbox)
+    index = connection.shared.indexes.of(account, mailbox, connection.incarnation)
     selected = Selected(account, mailbox, index, command.read_only)
     ranges, first_unseen = await opening.read(mail, selected, mailbox)
     selected.map = uids.UidMap(ranges)
@@ -46,38 +48,38 @@ async def _select(connection: Connection, command: c.Select) -> str:
         first = connection.recent.first(selected.key, selected.uid_next)
         connection.tell_recent([(first, selected.uid_next)])
         if number := selected.map.number(first_unseen):
-            out.untagged(f"OK [UNSEEN {number}] The first that is not seen")
+            out.untagged(f"OK [UNSEEN {number}] First unseen message")
     connection.tell_all_flags()
     out.untagged(f"OK [UIDVALIDITY {selected.uid_validity}] UIDs are valid")
     out.untagged(f"OK [UIDNEXT {selected.uid_next}] The next UID")
-    out.untagged(f"OK [HIGHESTMODSEQ {selected.modseq}] The last change")
-    out.untagged(f"OK [MAILBOXID ({selected.mailbox_id})] Its name for ever")
+    connection.send_highest_modseq()
+    out.untagged(f"OK [MAILBOXID ({selected.mailbox_id})] Mailbox id")
     if command.resync is not None and command.resync.uid_validity == selected.uid_validity:
         try:
-            await _tell_since(connection, command.resync)
+            await _resynchronize(connection, command.resync)
         except MailraftError:
-            connection.selected = None  # as the client takes it after NO
+            connection.selected = None  # A failed SELECT leaves no mailbox selected.
             raise
     return f"[READ-{'ONLY' if command.read_only else 'WRITE'}] Selected"
 
 
-async def _tell_since(connection: Connection, resync: c.Resync) -> None:
-    """What went and what changed while the client was away."""
+async def _resynchronize(connection: Connection, resync: c.Resync) -> None:
+    """Send the expunges and flag changes since the client's MODSEQ (RFC 7162 section 3.2.5)."""
     known = resync.known.ranges if resync.known else ()
-    selected = connection.mailbox()
-    gone, changed = await selected.changes_since(connection.mail, resync.modseq, known)
+    gone, changed = await connection.mailbox().changes_since(connection.mail, resync.modseq, known)
     if gone:
         connection.out.untagged("VANISHED (EARLIER) ", uids.written(gone))
-    for change in changed:
-        told = selected.flags_of(change.uid, change.keywords, change.deleted)
-        connection.tell_flags(selected.map.number(change.uid), change.uid, told, change.modseq)
-        await connection.out.room()
+    if known:
+        wanted = uids.UidMap(known)
+        changed = [change async for change in paced(changed) if wanted.number(change.uid)]
+    await connection.send_flag_changes(changed)
 
 
 async def _close(connection: Connection, command: c.Close) -> str:
     selected = connection.mailbox()
     if command.expunge and not selected.read_only:
-        await expunge_deleted(connection, selected.map.ranges)
+        with suppress(errors.MailboxNotFoundError):  # A deleted mailbox has nothing to expunge.
+            await expunge_deleted(connection, selected.map.ranges)
     connection.selected = None
     return "Closed"
 

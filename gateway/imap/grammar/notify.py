@@ -1,4 +1,4 @@
-"""The words of NOTIFY (RFC 5465 section 8)."""
+"""The grammar of NOTIFY (RFC 5465 section 8)."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import FetchItem, fetch_items
 from mailraft.gateway.imap.grammar.scanner import Scanner
 
+MESSAGE_EVENTS = frozenset({"MESSAGENEW", "MESSAGEEXPUNGE", "FLAGCHANGE"})
 _EVENTS = "MessageNew MessageExpunge FlagChange MailboxName SubscriptionChange"
 _WITH_NAMES = ("SUBTREE", "MAILBOXES")
 _KINDS = ("SELECTED", "SELECTED-DELAYED", "INBOXES", "PERSONAL", "SUBSCRIBED", *_WITH_NAMES)
@@ -14,7 +15,7 @@ _GROUPS_MAX = 100
 
 
 def notify(words: Scanner) -> c.Command:
-    """What is behind the command's name."""
+    """Parse the arguments of a NOTIFY command."""
     if words.skip(b"NONE"):
         return c.Notify()
     words.expect(b"SET ")
@@ -23,7 +24,9 @@ def notify(words: Scanner) -> c.Command:
     while words.skip(b" "):
         groups.append(_group(words))
     if len(groups) > _GROUPS_MAX:
-        raise NoError(f"{_GROUPS_MAX} groups are enough", "NOTIFICATIONOVERFLOW")
+        raise NoError(f"Too many event groups (maximum {_GROUPS_MAX})", "NOTIFICATIONOVERFLOW")
+    if sum(group.kind.startswith("SELECTED") for group in groups) > 1:
+        raise BadError("Only one of SELECTED and SELECTED-DELAYED may be given, and only once")
     return c.Notify(tuple(groups), status)
 
 
@@ -31,20 +34,33 @@ def _group(words: Scanner) -> c.EventGroup:
     words.expect(b"(")
     kind, names = words.atom(), []
     if kind not in _KINDS:
-        raise BadError(f"NOTIFY knows no {kind}")
+        raise BadError(f"Unknown mailbox specifier {kind}")
     words.space()
     if kind in _WITH_NAMES:
         names = words.one_or_listed(words.mailbox)
         words.space()
     events = {} if words.skip(b"NONE") else dict(words.listed(lambda: _event(words)))
     words.expect(b")")
-    return c.EventGroup(kind, tuple(names), frozenset(events), events.get("MESSAGENEW", ()))
+    group = c.EventGroup(kind, tuple(names), frozenset(events), events.get("MESSAGENEW", ()))
+    _validate(group)
+    return group
+
+
+def _validate(group: c.EventGroup) -> None:
+    """Reject the combinations that RFC 5465 forbids in sections 5, 6.1 and 8."""
+    if group.events & MESSAGE_EVENTS and not group.events >= {"MESSAGENEW", "MESSAGEEXPUNGE"}:
+        raise BadError("Message events require both MessageNew and MessageExpunge")
+    if group.kind.startswith("SELECTED"):
+        if group.events - MESSAGE_EVENTS:
+            raise BadError(f"{group.kind} allows only message events")
+    elif group.items:
+        raise BadError("Fetch attributes are allowed only for the selected mailbox")
 
 
 def _event(words: Scanner) -> tuple[str, tuple[FetchItem, ...]]:
     name = words.atom()
     if name not in _EVENTS.upper().split():
-        raise NoError(f"{name} is not told", f"BADEVENT ({_EVENTS})")
+        raise NoError(f"Unsupported event {name}", f"BADEVENT ({_EVENTS})")
     if name == "MESSAGENEW" and words.peek(b" ("):
         words.space()
         return name, fetch_items(words)

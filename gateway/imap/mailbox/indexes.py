@@ -7,7 +7,7 @@ index only once that has taken in all changes up to there.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 from typing import Final
 from weakref import WeakValueDictionary
@@ -29,9 +29,9 @@ CHANGING: Final[dict[str, Callable[[change_pb2.MailboxChange], bytes]]] = {
 
 
 class Index:
-    """Of one mailbox. Nothing in it is older than `modseq`; anything may be missing (None).
+    """The cache of one mailbox. No entry is older than `modseq`, and any entry may be missing.
 
-    first_unseen: a UID, 0 if it was looked for in vain.
+    first_unseen is a UID, 0 if a search found none, or None if it is unknown.
     """
 
     def __init__(
@@ -96,13 +96,16 @@ class Index:
         """All changes behind a MODSEQ, up to the last page. Not if they leave a gap, or are old."""
         if not since <= self.modseq < changes.new_modseq:
             return
+        if not since and self.modseq:  # A listing from MODSEQ 0 does not report expunges.
+            return
         self.modseq = changes.new_modseq
         changed = {each.uid: each for each in changes.changed}
         gone = uids.paired(changes.vanished_ranges)
-        for uid in uids.each(gone):
-            changed.pop(uid, None)
-            for column in self._columns.values():
-                self._drop(column, uid)
+        expunged = set(uids.each(gone))
+        for uid in changed.keys() & expunged:
+            del changed[uid]
+        for column in self._columns.values():
+            self._drop(column, expunged)
         for name, value in CHANGING.items():
             if name in self._columns:
                 self._put(name, {uid: value(each) for uid, each in changed.items()})
@@ -117,14 +120,13 @@ class Index:
 
     def _put(self, name: str, values: Mapping[int, bytes]) -> None:
         column = self._columns.setdefault(name, {})
-        for uid in values.keys() & column.keys():
-            self._drop(column, uid)
+        self._drop(column, values.keys())
         column.update(values)
         self._columns_bytes += sum(map(len, values.values())) + _VALUE_BYTES * len(values)
 
-    def _drop(self, column: dict[int, bytes], uid: int) -> None:
-        if uid in column:
-            self._columns_bytes -= len(column.pop(uid)) + _VALUE_BYTES
+    def _drop(self, column: dict[int, bytes], dropped: Set[int]) -> None:
+        present = column.keys() & dropped
+        self._columns_bytes -= sum(map(len, map(column.pop, present))) + _VALUE_BYTES * len(present)
 
 
 class Indexes:
@@ -132,13 +134,12 @@ class Indexes:
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes, self._bytes = max_bytes, 0
-        self._all: WeakValueDictionary[tuple[str, str, int, str], Index] = WeakValueDictionary()
+        self._all: WeakValueDictionary[tuple[str, str, str, int], Index] = WeakValueDictionary()
         self._sizes: OrderedDict[Index, int] = OrderedDict()
 
-    def of(self, account: str, mailbox: mailbox_pb2.Mailbox) -> Index:
-        """The same for all connections."""
-        # The etag is another in an account that was restored, or made again.
-        key = account, mailbox.id, mailbox.uid_validity, mailbox.etag
+    def of(self, account: str, mailbox: mailbox_pb2.Mailbox, incarnation: str = "") -> Index:
+        """Return the index that all connections to this incarnation of the account share."""
+        key = account, incarnation, mailbox.id, mailbox.uid_validity
         return self._all.setdefault(key, Index(account, mailbox, self._used))
 
     def _used(self, index: Index) -> None:

@@ -1,16 +1,17 @@
-"""The mailbox that a connection has open, and what its client knows of it."""
+"""The selected mailbox of a connection, and the client's view of it."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from mailraft.client import AsyncClient, Consistency, MessageView, errors
-from mailraft.gateway.imap.errors import BadError, ByeError
+from mailraft.gateway.imap.errors import ACCOUNT_DELETED, BadError, ByeError
 from mailraft.gateway.imap.grammar.scanner import STAR, Numbers
 from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.mailbox.indexes import Index
 from mailraft.gateway.imap.mailbox.recent import Key
+from mailraft.gateway.pacing import paced
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import limits
 
@@ -29,8 +30,11 @@ class News:
 
 
 class Selected:
-    """Sequence numbers are those that the client has: messages that went keep theirs until it may
-    be told (`gone`).
+    """The client's view of the selected mailbox.
+
+    `modseq` is the point up to which changes were read from the store. Some of them may not have
+    been sent yet: an expunged message keeps its sequence number until an EXPUNGE response is
+    allowed (`gone`), and flag changes wait for the end of a FETCH (`pending_flags`).
     """
 
     def __init__(
@@ -45,6 +49,12 @@ class Selected:
         self.map = uids.UidMap()
         self.recent: uids.Ranges = []  # of this client alone
         self.gone: uids.Ranges = []
+        self.pending_flags: dict[int, change_pb2.MailboxChange] = {}
+        self.pending_arrivals: uids.Ranges = []  # New messages that NOTIFY has yet to report.
+        # The client has received all expunges, and all flag changes, up to these MODSEQs.
+        self.expunges_modseq = self.flags_modseq = self.modseq
+        # No MODSEQ that was sent since the last tagged response is higher than this one.
+        self.exposed_modseq = 0
         self.saved: uids.Ranges = []
         # What this client was told of its own changes: UID to MODSEQ.
         self.told: dict[int, int] = {}
@@ -55,6 +65,15 @@ class Selected:
     def key(self) -> Key:
         """Names it among all mailboxes, as long as its UIDs are valid."""
         return self.account, self.mailbox_id, self.uid_validity
+
+    @property
+    def synchronized_modseq(self) -> int:
+        """The MODSEQ from which the client can resynchronize without missing a change."""
+        return min(self.expunges_modseq, self.flags_modseq)
+
+    def note_modseq(self, modseq: int) -> None:
+        """Record a MODSEQ that a response may carry."""
+        self.exposed_modseq = max(self.exposed_modseq, modseq)
 
     def flags_of(self, uid: int, keywords: Iterable[str], deleted: bool) -> list[str]:
         """What the client is told of a message."""
@@ -84,21 +103,34 @@ class Selected:
             await self._read_changes(mail, news)
         except errors.StateTooOldError:
             # After a restore, or a silence of weeks. A client knows how to begin anew.
-            raise ByeError("The mailbox has changed too much: select it again") from None
+            raise ByeError(
+                "The change history of the mailbox has expired; select it again"
+            ) from None
         except (errors.MailboxNotFoundError, errors.UidValidityMismatchError):
             raise ByeError("The selected mailbox was deleted") from None
         except errors.AccountNotFoundError:
-            raise ByeError("This account was deleted") from None
+            raise ByeError(ACCOUNT_DELETED) from None
+        self.drop_superseded_flags()
         news.own = list(self.told)
         self.told.clear()
         return news
+
+    def drop_superseded_flags(self) -> None:
+        """Discard pending flag changes of messages whose newer flags the client already has."""
+        self.note_modseq(max(self.told.values(), default=0))
+        for uid in self.pending_flags.keys() & self.told.keys():
+            if self.pending_flags[uid].modseq <= self.told[uid]:
+                del self.pending_flags[uid]
 
     async def _read_changes(self, mail: AsyncClient, news: News) -> None:
         arrived: list[int] = []
         vanished: uids.Ranges = []
         modseq, uid_next = self.modseq, self.uid_next
-        async for page in self._changes(mail, modseq, Consistency.LINEARIZABLE):
-            for change in page.changed:
+        known, self.known = self.known, None
+        async for page in self._changes(mail, modseq, Consistency.LINEARIZABLE, known):
+            if not page.more:
+                self.index.take_in(modseq, page)
+            async for change in paced(page.changed):
                 self.meet(flags.told(change.keywords))
                 if not self.map.number(change.uid):
                     arrived.append(change.uid)
@@ -113,10 +145,13 @@ class Selected:
         news.vanished = uids.common(self.map.ranges, lost)
 
     async def _changes(
-        self, mail: AsyncClient, since: int, level: Consistency
+        self,
+        mail: AsyncClient,
+        since: int,
+        level: Consistency,
+        known: change_pb2.ListMailboxChangesResponse | None = None,
     ) -> AsyncIterator[change_pb2.ListMailboxChangesResponse]:
         while True:
-            known, self.known = self.known, None
             page = known or await mail.list_mailbox_changes(
                 self.account,
                 self.mailbox_id,
@@ -127,58 +162,65 @@ class Selected:
             )
             yield page
             if not page.more:
-                self.index.take_in(since, page)
                 return
             level, since = Consistency.SESSION, page.new_modseq
 
     async def changes_since(
         self, mail: AsyncClient, modseq: int, known: Iterable[tuple[int, int]] = ()
     ) -> tuple[uids.Ranges, list[change_pb2.MailboxChange]]:
-        """What went of the known UIDs (none: of all), and what came or changed (RFC 7162, 3.2.5).
+        """Return the UIDs expunged and the messages changed after a MODSEQ (RFC 7162, 3.2.5).
 
-        Where the store has forgotten it, everything that is not there went.
+        `known` restricts the expunged UIDs; empty means all. If the store has no history back to
+        the MODSEQ, every UID that is not in the mailbox is reported as expunged. The MODSEQ comes
+        from the client, so the result never enters the shared index.
         """
-        gone: uids.Ranges = []
-        changed: list[change_pb2.MailboxChange] = []
-        meant = uids.common(uids.joined(known), [(1, STAR - 1)]) or [(1, STAR - 1)]
         try:
-            pages = self._changes(mail, modseq, Consistency.SESSION)
-            async for page in pages:
-                gone += uids.paired(page.vanished_ranges)
-                changed += page.changed
+            gone, changed = await self._collect_changes(mail, modseq, modseq)
         except errors.StateTooOldError:
-            changed = []
-            async for page in self._changes(mail, 0, Consistency.SESSION):
-                changed += [each for each in page.changed if each.modseq > modseq]
-            gone = [(1, self.uid_next - 1)]
-        # What the client still counts it is told as news, and what it never had not at all.
-        gone = uids.without(uids.common(uids.joined(gone), meant), self.map.ranges)
-        return gone, [each for each in changed if self.map.number(each.uid)]
+            gone, changed = await self._collect_changes(mail, 0, modseq)
+        wanted = uids.common(uids.joined(known), [(1, STAR - 1)]) or [(1, STAR - 1)]
+        # Messages that still have a sequence number get a regular expunge response later.
+        return uids.without(uids.common(gone, wanted), self.map.ranges), changed
+
+    async def _collect_changes(
+        self, mail: AsyncClient, since: int, above: int
+    ) -> tuple[uids.Ranges, list[change_pb2.MailboxChange]]:
+        gone: uids.Ranges = [] if since else [(1, self.uid_next - 1)]
+        changed: dict[int, change_pb2.MailboxChange] = {}
+        async for page in self._changes(mail, since, Consistency.SESSION):
+            gone += uids.paired(page.vanished_ranges)
+            for change in page.changed:
+                if change.modseq > above and self.map.number(change.uid):
+                    changed[change.uid] = change
+                    self.note_modseq(change.modseq)
+        return uids.joined(gone), list(changed.values())
 
     def find(self, numbers: Numbers, *, any_number: bool = False) -> uids.Ranges:
-        """The UIDs that are meant, of messages that the client knows. A sequence number that does
-        not exist is the client's fault (RFC 9051 section 9, seq-number), unless any may be asked.
+        """Resolve a sequence set to the UIDs of messages that the client knows.
+
+        A sequence number that does not exist raises BadError (RFC 9051 section 9, seq-number),
+        unless any_number is set.
         """
         if numbers.saved:
             return uids.common(self.saved, self.map.ranges)
         known = len(self.map)
-        found: list[tuple[int, int]] = []
+        spans: list[tuple[int, int]] = []
         for first, last in numbers.ranges:
             if numbers.by_uid:
-                # * is the highest there is, even in 1000:* where that is lower.
+                # "*" is the highest UID in use, even in 1000:* if that UID is below 1000.
                 top = self.map.last
                 low, high = (min(each, top) if each == STAR else each for each in (first, last))
-                found.append((min(low, high), max(low, high)))
+                spans.append((min(low, high), max(low, high)))
                 continue
             if known < last < STAR:
                 if not any_number:
-                    raise BadError(f"There are {known} messages")
+                    raise BadError(f"Invalid sequence number: the mailbox has {known} messages")
                 if first > known:
                     continue
-            # 1:* is no fault in an empty mailbox: clients say it without a look.
+            # Clients send 1:* without checking whether the mailbox is empty.
             if known:
-                found += self.map.between(min(first, known), min(last, known))
-        return uids.common(uids.joined(found), self.map.ranges)
+                spans.append((self.map.uid(min(first, known)), self.map.uid(min(last, known))))
+        return uids.common(uids.joined(spans), self.map.ranges)
 
     async def pages(
         self,
@@ -194,6 +236,8 @@ class Selected:
                 page = await mail.get_messages(
                     self.account, uid_set, view=view, page_token=token, consistency=level
                 )
+                for message in page.messages:
+                    self.note_modseq(self.membership(message).modseq)
                 yield page.messages
                 token = page.next_page_token
                 if not token:
@@ -213,6 +257,11 @@ class Selected:
             if each.mailbox_id == self.mailbox_id:
                 return each
         raise AssertionError("it is in the mailbox")
+
+    def write_batches(self, ranges: uids.Ranges) -> Iterator[common_pb2.UidSet]:
+        """Split the messages into sets that the store changes atomically, one command each."""
+        for batch in uids.batches(ranges, limits.MESSAGES_PER_COMMAND_MAX):
+            yield from self.uid_sets(batch)
 
     def uid_sets(self, ranges: uids.Ranges) -> list[common_pb2.UidSet]:
         """For calls about these messages, as few as the store allows."""

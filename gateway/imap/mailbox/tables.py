@@ -39,6 +39,8 @@ async def read(
             table = Table(some, {name: [of[uid] for uid in some] for name, of in columns.items()})
         except KeyError:
             table = await _completed(mail, selected, some, names)
+        if "MODSEQ" in names:
+            selected.note_modseq(selected.index.modseq)
         yield table
         if len(some) == most:
             await asyncio.sleep(0)  # other connections get their turn

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, chain
+from itertools import accumulate, chain, islice
 from operator import itemgetter
 
 _FIRST, _LAST = itemgetter(0), itemgetter(1)
+_BISECT_RATIO = 8  # Bisection is faster if one list is this many times as long as the other.
+_END = (2**64, 2**64)
 
 Ranges = list[tuple[int, int]]
 """Inclusive, ascending, not overlapping, not touching."""
@@ -27,7 +29,7 @@ def joined(ranges: Iterable[tuple[int, int]]) -> Ranges:
 
 def of(uids: Iterable[int]) -> Ranges:
     """Single numbers as ranges."""
-    return joined((uid, uid) for uid in uids)
+    return runs(sorted(set(uids)))
 
 
 def added(ranges: Ranges, more: Ranges) -> Ranges:
@@ -40,6 +42,8 @@ def added(ranges: Ranges, more: Ranges) -> Ranges:
 def common(one: Ranges, other: Ranges) -> Ranges:
     """What is in both, at the cost of the shorter and of what is found."""
     few, many = sorted((one, other), key=len)
+    if len(few) * _BISECT_RATIO > len(many) > _BISECT_RATIO:
+        return _merge_common(few, many)
     found: Ranges = []
     for first, last in few:
         begin, end = bisect_left(many, first, key=_LAST), bisect_right(many, last, key=_FIRST)
@@ -47,6 +51,21 @@ def common(one: Ranges, other: Ranges) -> Ranges:
             met[0] = (max(first, met[0][0]), met[0][1])
             met[-1] = (met[-1][0], min(last, met[-1][1]))
             found += met
+    return found
+
+
+def _merge_common(one: Ranges, other: Ranges) -> Ranges:
+    """Intersect two lists of similar length in one pass, which is faster than bisection."""
+    found: Ranges = []
+    others = iter(other)
+    low, high = next(others)
+    for first, last in one:
+        while low <= last:
+            if high >= first and first <= last:
+                found.append((max(low, first), min(high, last)))
+            if high > last:
+                break
+            low, high = next(others, _END)
     return found
 
 
@@ -86,12 +105,23 @@ def written(ranges: Iterable[tuple[int, int]]) -> str:
 def runs(numbers: Iterable[int]) -> Ranges:
     """In the order they have: those that follow each other as one range."""
     found: Ranges = []
+    first = last = None
     for number in numbers:
-        if found and number == found[-1][1] + 1:
-            found[-1] = (found[-1][0], number)
-        else:
-            found.append((number, number))
+        if number - 1 != last:
+            if first is not None and last is not None:
+                found.append((first, last))
+            first = number
+        last = number
+    if first is not None and last is not None:
+        found.append((first, last))
     return found
+
+
+def batches(ranges: Ranges, size: int) -> Iterator[Ranges]:
+    """Split the ranges into consecutive batches of at most `size` numbers."""
+    numbers = each(ranges)
+    while batch := runs(islice(numbers, size)):
+        yield batch
 
 
 def paired(flat: Sequence[int]) -> Ranges:

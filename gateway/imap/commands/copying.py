@@ -1,0 +1,128 @@
+"""COPY and MOVE (RFC 9051 sections 6.4.7 and 6.4.8, RFC 4315, RFC 6851)."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from mailraft.client import MailboxRole, MailraftError, errors
+from mailraft.gateway.imap.errors import NoError
+from mailraft.gateway.imap.grammar import commands as c
+from mailraft.gateway.imap.mailbox import folders, uids
+from mailraft.gateway.imap.once import once
+from mailraft.v1 import common_pb2, mailbox_pb2
+from mailraft.wire import limits
+
+if TYPE_CHECKING:
+    from mailraft.gateway.imap.connection import Connection, Handler
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Transfer:
+    """The progress of one command: the target UID of each source UID, in source order."""
+
+    connection: Connection
+    target: mailbox_pb2.Mailbox
+    new_uids: dict[int, int] = field(default_factory=dict)
+
+    def response_code(self) -> str:
+        """Format COPYUID. Its two sets correspond by position, so neither may be sorted alone."""
+        sources = uids.written(uids.runs(self.new_uids))
+        targets = uids.written(uids.runs(self.new_uids.values()))
+        return f"[COPYUID {self.target.uid_validity} {sources} {targets}]"
+
+    async def copy(self, batch: common_pb2.UidSet, *, moving: bool = False) -> None:
+        mail, account = self.connection.mail, self.connection.account
+        # Many clients delete mail by copying it to the trash, which a full account must allow.
+        exceed_quota = moving or int(self.target.role) == MailboxRole.TRASH
+        reply = await once(
+            mail.copy_messages,
+            account,
+            batch,
+            self.target.id,
+            duplicate=True,
+            exceed_quota=exceed_quota,
+        )
+        self.new_uids.update(sorted((each.source_uid, each.uid) for each in reply.copied))
+
+    async def move(self, batch: common_pb2.UidSet) -> None:
+        mail, account = self.connection.mail, self.connection.account
+        if batch.mailbox_id == self.target.id:
+            # A move within one mailbox assigns new UIDs (RFC 6851 section 3.3).
+            await self.copy(batch, moving=True)
+            await once(mail.expunge_messages, account, batch)
+            return
+        try:
+            reply = await once(mail.move_messages, account, batch, self.target.id, duplicate=True)
+        except errors.FeatureNotEnabledError:
+            reply = await once(mail.move_messages, account, batch, self.target.id)
+        self.new_uids.update(sorted((each.source_uid, each.uid) for each in reply.moved))
+        # Below feature level 4, a message that the target already held keeps its UID there. It
+        # also keeps its \Deleted flag, with which the next EXPUNGE would destroy it.
+        if held := uids.of(each.uid for each in reply.moved if each.uid < self.target.uid_next):
+            await once(mail.modify_keywords, account, self._in_target(held), deleted=False)
+
+    async def roll_back(self) -> None:
+        """Remove the copies, because a failed COPY must leave the target as it was."""
+        mail, account = self.connection.mail, self.connection.account
+        copies = uids.of(self.new_uids.values())
+        try:
+            for batch in uids.batches(copies, limits.MESSAGES_PER_COMMAND_MAX):
+                await once(mail.expunge_messages, account, self._in_target(batch))
+        except errors.NotFoundError:
+            pass  # The copies were deleted with their mailbox.
+        except MailraftError as error:
+            log.warning("a failed COPY of account %s left copies behind: %s", account, error)
+
+    def _in_target(self, ranges: uids.Ranges) -> common_pb2.UidSet:
+        return common_pb2.UidSet(
+            mailbox_id=self.target.id,
+            uid_validity=self.target.uid_validity,
+            ranges=uids.flat(ranges),
+        )
+
+
+async def _copy_or_move(connection: Connection, command: c.Copy) -> str:
+    selected = connection.writable() if command.move else connection.mailbox()
+    ranges = selected.find(command.numbers)
+    mail, account = connection.mail, connection.account
+    transfer = _Transfer(
+        connection, await folders.find(mail, account, command.mailbox, "TRYCREATE")
+    )
+    try:
+        if command.move:
+            return await _move(transfer, ranges)
+        return await _copy(transfer, ranges, command.numbers.by_uid)
+    except errors.MailboxNotFoundError:
+        await folders.find(mail, account, command.mailbox, "TRYCREATE")
+        raise  # The target exists, so it is the selected mailbox that was deleted.
+
+
+async def _copy(transfer: _Transfer, ranges: uids.Ranges, by_uid: bool) -> str:
+    try:
+        for batch in transfer.connection.mailbox().write_batches(ranges):
+            await transfer.copy(batch)
+        # UID COPY ignores UIDs that do not exist; COPY is all or nothing (RFC 2180 section 4.4).
+        if not by_uid and len(transfer.new_uids) < uids.count(ranges):
+            raise NoError("Some of the messages were expunged", "EXPUNGEISSUED")
+    except (MailraftError, NoError):
+        await transfer.roll_back()
+        raise
+    return f"{transfer.response_code()} Copied" if transfer.new_uids else "No messages to copy"
+
+
+async def _move(transfer: _Transfer, ranges: uids.Ranges) -> str:
+    try:
+        for batch in transfer.connection.mailbox().write_batches(ranges):
+            await transfer.move(batch)
+    finally:
+        # If a batch fails, the earlier ones stay moved, and the client needs their new UIDs.
+        if transfer.new_uids:
+            transfer.connection.out.untagged(f"OK {transfer.response_code()} Moved")
+    return "Moved" if transfer.new_uids else "No messages to move"
+
+
+HANDLERS: dict[type, Handler] = {c.Copy: _copy_or_move}
