@@ -1,120 +1,96 @@
-"""LIST and LSUB: which mailboxes there are (RFC 9051 section 6.3.9)."""
+"""LIST and LSUB (RFC 9051 section 6.3.9, RFC 5258, RFC 5819, RFC 6154)."""
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING
 
 from mailraft.client.paths import SEPARATOR
 from mailraft.gateway.imap.commands.mailboxes import tell_status
-from mailraft.gateway.imap.errors import NoError
+from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
-from mailraft.gateway.imap.mailbox import folders
+from mailraft.gateway.imap.mailbox import folders, names
 from mailraft.gateway.imap.mailbox.folders import INBOX, Folders
-from mailraft.v1 import mailbox_pb2
+from mailraft.gateway.imap.mailbox.patterns import Patterns
+from mailraft.gateway.pacing import paced
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
 
-WILDCARDS_MAX = 50  # of all patterns of a LIST
 
-
-def matcher(reference: str, patterns: tuple[str, ...]) -> re.Pattern[str]:
-    """Matches the names that LIST is asked for."""
-    wholes = [reference + pattern for pattern in patterns]
-    if sum(each.count("*") + each.count("%") for each in wholes) > WILDCARDS_MAX:
-        raise NoError(f"{WILDCARDS_MAX} wildcards are enough", "LIMIT")
-    return re.compile("|".join(_glob(INBOX if each.upper() == INBOX else each) for each in wholes))
-
-
-def _glob(pattern: str) -> str:
-    """* is anything, % anything but the separator. What comes first is taken for good (atomic
-    groups), so that no pattern takes long.
-    """
-    *before, last = pattern.split("*")
-    found = "".join(
-        f"(?>{'.*?' if number else ''}{_part(each)})" for number, each in enumerate(before)
-    )
-    return f"(?s:{found}{'.*?' if before else ''}{_part(last, end=True)})"
-
-
-def _part(pattern: str, end: bool = False) -> str:
-    first, *others = (re.escape(each) for each in pattern.split("%"))
-    stop = r"\Z" if end else ""
-    if not others:
-        return first + stop
-    found = "".join(f"(?>[^/]*?{each})" for each in others[:-1])
-    return f"{first}{found}(?>[^/]*?{others[-1]}{stop})"
+def matcher(reference: str, patterns: tuple[str, ...]) -> Patterns:
+    """Compile the patterns. An empty one matches nothing (RFC 5258 section 3)."""
+    return Patterns(reference, [each for each in patterns if each])
 
 
 async def _list(connection: Connection, command: c.ListMailboxes) -> str:
-    word = "LSUB" if command.old else "LIST"
-    if command.patterns == ("",) and not command.selection:
-        connection.out.untagged(f'{word} (\\Noselect) "{SEPARATOR}" ""')
-        return "Listed"
+    verb = "LSUB" if command.old else "LIST"
+    recursive = "RECURSIVEMATCH" in command.selection
+    if recursive and "SUBSCRIBED" not in command.selection:
+        raise BadError("RECURSIVEMATCH requires the SUBSCRIBED selection option")
+    if command.patterns == ("",) and not (command.selection or command.returned):
+        connection.out.untagged(f'LIST (\\Noselect) "{SEPARATOR}" ""')
+        return "LIST completed"
+    patterns = matcher(command.reference, command.patterns)
     if "HIGHESTMODSEQ" in command.status:
         connection.enable_condstore()
     found = await folders.read(connection.mail, connection.account)
-    for path, mailbox, attributes, inside in _selected_paths(command, found):
-        line = output.mailbox(path, connection.utf8)
-        extra = b' ("CHILDINFO" ("SUBSCRIBED"))' if inside else b""
-        listed = f'{word} ({" ".join(attributes)}) "{SEPARATOR}" '
-        connection.out.untagged(listed, line, extra)
-        if command.status and mailbox is not None:
-            await tell_status(connection, path, mailbox, command.status)
-        await connection.out.room()
-    return "Listed"
-
-
-_Listed = tuple[str, mailbox_pb2.Mailbox | None, list[str], bool]
-
-
-def _selected_paths(command: c.ListMailboxes, found: Folders) -> list[_Listed]:
-    """Path, mailbox, attributes, and whether something below is meant that does not show itself."""
-    matches = matcher(command.reference, command.patterns).match
-    subscribed = "SUBSCRIBED" in command.selection
-    meant = {
-        path
-        for path, each in found.by_path.items()
-        if (each.subscribed or not subscribed)
-        and (folders.use_of(each) or "SPECIAL-USE" not in command.selection)
-    }
-    if subscribed and "SPECIAL-USE" not in command.selection:
-        meant |= found.missing
-    above: set[str] = set()
-    if command.old or "RECURSIVEMATCH" in command.selection:
-        for names in (path.split(SEPARATOR) for path in meant if not matches(path)):
-            above |= {SEPARATOR.join(names[:number]) for number in range(1, len(names))}
-    listed: list[_Listed] = []
-    for path in sorted(meant | above, key=lambda each: (each != INBOX, each)):
-        if not matches(path):
-            continue
-        mailbox = found.by_path.get(path)
-        inside = path in above
+    selected = _select(command, found)
+    listed = {path async for path in paced(selected) if patterns.match(path)}
+    # A superior stands in for the selected names that the patterns do not reach.
+    superiors = await _superiors(selected - listed)
+    if not recursive and not command.old:
+        # A stored name may contain the separator. Clients that descend level by level find such a
+        # mailbox only through a placeholder.
+        superiors = set() if command.selection else superiors - selected
+    listed |= {path async for path in paced(superiors) if patterns.match(path)}
+    with_child_info = await _superiors(selected) if recursive else set()
+    async for path in paced(sorted(listed, key=lambda each: "" if each == INBOX else each)):
         if command.old:
-            attributes = [] if path in meant else ["\\Noselect"]
-            inside = False
+            attributes = [] if path in selected else ["\\Noselect"]
         else:
-            attributes = _attributes(command, found, mailbox, subscribed)
-        listed.append((path, mailbox, attributes, inside))
-    return listed
+            attributes = _attributes(command, found, path)
+        connection.out.untagged(
+            f'{verb} ({" ".join(attributes)}) "{SEPARATOR}" ',
+            output.mailbox(path, connection.utf8),
+            ' ("CHILDINFO" ("SUBSCRIBED"))' if path in with_child_info else "",
+        )
+        if command.status and path in selected and path in found.by_path:
+            await tell_status(connection, path, found.by_path[path], command.status)
+        await connection.out.room()
+    return f"{verb} completed"
 
 
-def _attributes(
-    command: c.ListMailboxes,
-    found: Folders,
-    mailbox: mailbox_pb2.Mailbox | None,
-    subscribed: bool,
-) -> list[str]:
+def _select(command: c.ListMailboxes, found: Folders) -> set[str]:
+    """Return the names that satisfy all selection options."""
+    selected = found.subscribed if "SUBSCRIBED" in command.selection else set(found.by_path)
+    if "SPECIAL-USE" in command.selection:
+        with_role = found.path_by_role.values()
+        return selected & {path for path in with_role if folders.use_of(found.by_path[path])}
+    return selected
+
+
+async def _superiors(paths: set[str]) -> set[str]:
+    superiors: set[str] = set()
+    async for path in paced(paths):
+        superior = names.parent(path)
+        while superior and superior not in superiors:
+            superiors.add(superior)
+            superior = names.parent(superior)
+    return superiors
+
+
+def _attributes(command: c.ListMailboxes, found: Folders, path: str) -> list[str]:
+    requested = "SUBSCRIBED" in command.selection or "SUBSCRIBED" in command.returned
+    subscribed = ["\\Subscribed"] if requested and path in found.subscribed else []
+    mailbox = found.by_path.get(path)
     if mailbox is None:
-        return ["\\Subscribed", "\\NonExistent"]
-    attributes = ["\\HasChildren" if mailbox.id in found.parents else "\\HasNoChildren"]
-    if mailbox.subscribed and (subscribed or "SUBSCRIBED" in command.returned):
-        attributes.append("\\Subscribed")
-    if use := folders.use_of(mailbox):
-        attributes.append(use)
-    return attributes
+        if command.selection:
+            return [*subscribed, "\\NonExistent"]
+        return ["\\Noselect", "\\HasChildren", *subscribed]
+    children = "\\HasChildren" if mailbox.id in found.parent_ids else "\\HasNoChildren"
+    use = folders.use_of(mailbox)
+    return [children, *subscribed, *([use] if use else [])]
 
 
 HANDLERS: dict[type, Handler] = {c.ListMailboxes: _list}

@@ -1,17 +1,18 @@
-"""Mailboxes by name: CREATE, DELETE, RENAME, SUBSCRIBE, NAMESPACE, STATUS."""
+"""CREATE, DELETE, RENAME, SUBSCRIBE, UNSUBSCRIBE, NAMESPACE and STATUS."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from mailraft.client import MailboxRole, MailraftError
+from mailraft.client import MailboxRole, MailraftError, errors
 from mailraft.client.paths import SEPARATOR
 from mailraft.gateway.imap.errors import ImapError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
-from mailraft.gateway.imap.mailbox import folders
+from mailraft.gateway.imap.mailbox import attributes, folders, names
 from mailraft.gateway.imap.once import once
+from mailraft.gateway.pacing import Pacer, paced
 from mailraft.v1 import common_pb2, mailbox_pb2, search_pb2
 
 if TYPE_CHECKING:
@@ -22,81 +23,136 @@ async def _create(connection: Connection, command: c.Create) -> str:
     role = MailboxRole.NONE
     if command.role:
         if command.role.lower() not in folders.ROLES:
-            raise NoError(f"There is no use {command.role}", "USEATTR")
+            raise NoError(f"Unsupported special use {command.role}", "USEATTR")
         role = folders.ROLES[command.role.lower()]
     path = command.mailbox.removesuffix(SEPARATOR)
     made = await folders.create(connection.mail, connection.account, path, role)
     connection.recent.claim((connection.account, made.id, made.uid_validity), made.uid_next)
-    return f"[MAILBOXID ({made.id})] Created"
+    _report_normalized_name(connection, path)
+    return f"[MAILBOXID ({made.id})] CREATE completed"
+
+
+def _report_normalized_name(connection: Connection, path: str) -> None:
+    """Send the name that a new mailbox has in fact (RFC 9051 section 6.3.9.7)."""
+    normalized = names.normalize(path)
+    if normalized != path and "IMAP4REV2" in connection.enabled:
+        new, old = (output.mailbox(each, connection.utf8) for each in (normalized, path))
+        connection.out.untagged(f'LIST () "{SEPARATOR}" ', new, ' ("OLDNAME" (', old, "))")
 
 
 async def _delete(connection: Connection, command: c.Delete) -> str:
     mailbox = await folders.find(connection.mail, connection.account, command.mailbox)
     if folders.is_inbox(mailbox):
-        raise NoError("INBOX stays", "CANNOT")
+        raise NoError("INBOX cannot be deleted", "CANNOT")
     await once(connection.mail.delete_mailbox, connection.account, mailbox.id, force=True)
     if mailbox.subscribed:
-        with suppress(ImapError, MailraftError):  # it is gone all the same
-            await folders.subscribe_name(
-                connection.mail, connection.account, command.mailbox, subscribed=True
-            )
+        await _keep_subscriptions(connection, [names.normalize(command.mailbox)])
     if connection.selected and connection.selected.mailbox_id == mailbox.id:
         connection.selected = None
-        connection.out.untagged("OK [CLOSED] The mailbox that was open is gone")
-    return "Deleted"
+        connection.out.untagged("OK [CLOSED] The selected mailbox was deleted")
+    return "DELETE completed"
+
+
+async def _keep_subscriptions(connection: Connection, paths: list[str]) -> None:
+    """Keep names subscribed after their mailboxes are gone (RFC 3501 section 6.3.6)."""
+    try:
+        await attributes.add_subscriptions(connection.mail, connection.account, paths)
+    except (ImapError, MailraftError):
+        # The command itself has taken effect, so it must not be reported as failed.
+        connection.out.untagged("NO The subscription to the old mailbox name could not be kept")
 
 
 async def _rename(connection: Connection, command: c.Rename) -> str:
     mail, account = connection.mail, connection.account
     found = await folders.read(mail, account)
-    mailbox = found.find(command.mailbox)
-    to = command.to.removesuffix(SEPARATOR)
-    if to in found.by_path:
-        raise NoError("This mailbox is there already", "ALREADYEXISTS")
+    source = found.resolve(command.mailbox)
+    mailbox = found.find(source)
+    requested = command.to.removesuffix(SEPARATOR)
+    if found.get(requested) is not None:
+        raise NoError("Mailbox already exists", "ALREADYEXISTS")
+    target = names.validate(requested)
     if folders.is_inbox(mailbox):
-        return await _empty_inbox(connection, mailbox, to)
-    above, _, name = to.rpartition(SEPARATOR)
-    if to.startswith(command.mailbox + SEPARATOR):
-        raise NoError("A mailbox cannot be below itself", "CANNOT")
-    parent_id = ""
-    if above:
-        there = found.by_path.get(above)
-        parent_id = (there or await folders.create(mail, account, above)).id
+        return await _empty_inbox(connection, mailbox, target)
+    if _is_within(target, names.normalize(source)):
+        raise NoError("A mailbox cannot be moved below itself", "CANNOT")
+    parent_id = await folders.ensure_exists(mail, account, found, names.parent(target))
+    name = target.rpartition(SEPARATOR)[2]
     await once(mail.update_mailbox, account, mailbox.id, name=name, parent_id=parent_id)
-    return "Renamed"
+    await _update_special_use(connection, found, source, target)
+    subscribed = [path async for path in paced(found.subscribed) if _is_within(path, source)]
+    if subscribed:
+        await _keep_subscriptions(connection, sorted(subscribed))
+    _report_normalized_name(connection, requested)
+    return "RENAME completed"
+
+
+def _is_within(path: str, superior: str) -> bool:
+    return path == superior or path.startswith(superior + SEPARATOR)
+
+
+async def _update_special_use(
+    connection: Connection, before: folders.Folders, source: str, target: str
+) -> None:
+    """Remove the special use of mailboxes moved to the trash, or assign that of the new name.
+
+    Clients delete a mailbox by moving it to the trash. If it kept its use, they would go on saving
+    sent mail there, and that mail would be lost when the trash is emptied.
+    """
+    roles: dict[str, MailboxRole] = {}
+    implied = names.implied_role(target)
+    if _is_in_trash(before, target):
+        for path in before.path_by_role.values():
+            if _is_within(path, source):
+                roles[before.by_path[path].id] = MailboxRole.NONE
+    elif implied and implied not in before.path_by_role and not before.by_path[source].role:
+        roles[before.by_path[source].id] = implied
+    for mailbox_id, role in roles.items():
+        with suppress(errors.MailboxRoleExistsError, errors.MailboxNotFoundError):
+            await once(connection.mail.update_mailbox, connection.account, mailbox_id, role=role)
+
+
+def _is_in_trash(found: folders.Folders, path: str) -> bool:
+    trash = found.path_by_role.get(MailboxRole.TRASH)
+    while path := names.parent(path):
+        # A client may use a trash of its own, such as "Deleted Items" next to "Trash".
+        if found.resolve(path) == trash or names.implied_role(path) == MailboxRole.TRASH:
+            return True
+    return False
 
 
 async def _empty_inbox(connection: Connection, inbox: mailbox_pb2.Mailbox, to: str) -> str:
-    """INBOX stays, and its messages go to the new mailbox (RFC 9051 section 6.3.6)."""
+    """Move all messages of INBOX to a new mailbox (RFC 9051 section 6.3.6)."""
     made = await folders.create(connection.mail, connection.account, to)
     everything = common_pb2.UidSet(
         mailbox_id=inbox.id, uid_validity=inbox.uid_validity, ranges=[1, 2**32 - 1]
     )
     await once(connection.mail.move_messages, connection.account, everything, made.id)
-    return "All messages of INBOX are there now"
+    return "RENAME completed"
 
 
 async def _subscribe(connection: Connection, command: c.Subscribe) -> str:
     mail, account = connection.mail, connection.account
     found = await folders.read(mail, account)
-    path = command.mailbox.removesuffix(SEPARATOR)
+    path = found.resolve(command.mailbox.removesuffix(SEPARATOR))
     mailbox = found.by_path.get(path)
-    if mailbox is None or (path in found.kept and not command.subscribed):
-        await folders.subscribe_name(mail, account, path, command.subscribed)
+    if not command.subscribed:
+        await attributes.remove_subscription(mail, account, path)
+    elif mailbox is None:
+        await attributes.add_subscriptions(mail, account, [names.validate(path)])
     if mailbox is not None and mailbox.subscribed != command.subscribed:
         await once(mail.update_mailbox, account, mailbox.id, subscribed=command.subscribed)
-    return "Subscribed" if command.subscribed else "Unsubscribed"
+    return "SUBSCRIBE completed" if command.subscribed else "UNSUBSCRIBE completed"
 
 
 async def _namespace(connection: Connection, _: c.Namespace) -> str:
     connection.out.untagged(f'NAMESPACE (("" "{SEPARATOR}")) NIL NIL')
-    return "There is one"
+    return "NAMESPACE completed"
 
 
 async def tell_status(
     connection: Connection, path: str, mailbox: mailbox_pb2.Mailbox, items: tuple[str, ...]
 ) -> None:
-    """An answer STATUS."""
+    """Send an untagged STATUS response."""
     key = connection.account, mailbox.id, mailbox.uid_validity
     recent = mailbox.uid_next - connection.recent.first(key, mailbox.uid_next)
     values = {
@@ -113,11 +169,18 @@ async def tell_status(
         "DELETED-STORAGE": 0,
     }
     if "DELETED-STORAGE" in items and mailbox.deleted_messages:
-        only = search_pb2.MessageFilter(deleted=True)
-        deleted = connection.mail.iter_messages(connection.account, mailbox.id, only=only)
-        values["DELETED-STORAGE"] = sum([each.size_bytes async for each in deleted])
-    told = " ".join(f"{item} {values[item]}" for item in dict.fromkeys(items))
-    connection.out.untagged("STATUS ", output.mailbox(path, connection.utf8), f" ({told})")
+        values["DELETED-STORAGE"] = await _deleted_bytes(connection, mailbox)
+    pairs = " ".join(f"{item} {values[item]}" for item in dict.fromkeys(items))
+    connection.out.untagged("STATUS ", output.mailbox(path, connection.utf8), f" ({pairs})")
+
+
+async def _deleted_bytes(connection: Connection, mailbox: mailbox_pb2.Mailbox) -> int:
+    only = search_pb2.MessageFilter(deleted=True)
+    total_bytes, pacer = 0, Pacer()
+    async for message in connection.mail.iter_messages(connection.account, mailbox.id, only=only):
+        total_bytes += message.size_bytes
+        await pacer.checkpoint()
+    return total_bytes
 
 
 async def _status(connection: Connection, command: c.Status) -> str:
@@ -125,7 +188,7 @@ async def _status(connection: Connection, command: c.Status) -> str:
     if "HIGHESTMODSEQ" in command.items:
         connection.enable_condstore()
     await tell_status(connection, command.mailbox, mailbox, command.items)
-    return "That is all"
+    return "STATUS completed"
 
 
 HANDLERS: dict[type, Handler] = {

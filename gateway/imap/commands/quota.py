@@ -8,7 +8,7 @@ from mailraft.client import Consistency
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
-from mailraft.gateway.imap.mailbox import folders
+from mailraft.gateway.imap.mailbox import names
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
@@ -17,20 +17,21 @@ if TYPE_CHECKING:
 async def _quota(connection: Connection, command: c.GetQuota) -> str:
     mail, account = connection.mail, connection.account
     if command.root is None:
-        await folders.find(mail, account, command.mailbox)
+        # The mailbox need not exist (RFC 9208 section 4.2.2), but its name is echoed.
+        names.validate(command.mailbox)
         name = output.mailbox(command.mailbox, connection.utf8)
         connection.out.untagged("QUOTAROOT ", name, ' ""')
     elif command.root:
-        raise NoError("There is one quota, and it has no name", "NONEXISTENT")
+        raise NoError("Quota root does not exist", "NONEXISTENT")
     found = await mail.get_account(account, consistency=Consistency.LINEARIZABLE)
     parts = []
     if found.quota.max_bytes:
-        used, most = found.usage.bytes, found.quota.max_bytes
-        parts.append(f"STORAGE {-(-used // 1024)} {most // 1024}")
+        used, limit = found.usage.bytes, found.quota.max_bytes
+        parts.append(f"STORAGE {-(-used // 1024)} {limit // 1024}")
     if found.quota.max_messages:
         parts.append(f"MESSAGE {found.usage.messages} {found.quota.max_messages}")
     connection.out.untagged(f'QUOTA "" ({" ".join(parts)})')
-    return "That is all"
+    return "GETQUOTAROOT completed" if command.root is None else "GETQUOTA completed"
 
 
 HANDLERS: dict[type, Handler] = {c.GetQuota: _quota}

@@ -5,12 +5,14 @@ from __future__ import annotations
 import binascii
 import re
 
-_ENCODED = re.compile(r"&([^-]*)-")
+_ENCODED = re.compile(r"&([A-Za-z0-9+,]*)-")
 _TO_ENCODE = re.compile(r"&|[^\x20-\x7e]+")
+# The longest valid name (16 levels of 255 bytes) is shorter than this in any encoding.
+_ENCODED_MAX_CHARS = 16 * 1024
 
 
 def encode(name: str) -> str:
-    """Any text as printable ASCII."""
+    """Encode a name as printable ASCII."""
     return _TO_ENCODE.sub(_encode_run, name)
 
 
@@ -22,7 +24,9 @@ def _encode_run(run: re.Match[str]) -> str:
 
 
 def decode(name: str) -> str:
-    """Raises ValueError where it is not the one way to write a name."""
+    """Decode a name. Raises ValueError if it is too long or not in canonical form."""
+    if "&" in name and len(name) > _ENCODED_MAX_CHARS:
+        raise ValueError("mailbox name is too long")
     decoded = _ENCODED.sub(_decode_run, name)
     if encode(decoded) != name:
         raise ValueError("not modified UTF-7")

@@ -1,4 +1,4 @@
-"""The mailboxes of an account by the names that IMAP gives them: Archive/2026."""
+"""The mailboxes of an account under their IMAP names, such as Archive/2026."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
-from mailraft.client.paths import SEPARATOR, paths
+from mailraft.client.paths import LEVELS_MAX, SEPARATOR
 from mailraft.gateway.imap.errors import NoError
+from mailraft.gateway.imap.mailbox import attributes, names
 from mailraft.gateway.imap.once import once
+from mailraft.gateway.pacing import paced
 from mailraft.v1 import mailbox_pb2
 
 INBOX = "INBOX"
-_SUBSCRIBED = "imap-subscribed:"
-_TRIES = 5
-# RFC 6154; the others have no name in IMAP.
+# The other roles of the store have no attribute in IMAP (RFC 6154, RFC 8457).
 _USES: dict[int, str] = {
     MailboxRole.ALL: "\\All",
     MailboxRole.ARCHIVE: "\\Archive",
@@ -26,137 +26,156 @@ _USES: dict[int, str] = {
     MailboxRole.TRASH: "\\Trash",
 }
 ROLES = {use.lower(): MailboxRole(number) for number, use in _USES.items()}
-# Few clients say what a mailbox is for when they make it, and all ask.
-_BY_NAME = {
-    "Drafts": MailboxRole.DRAFTS,
-    "Junk": MailboxRole.JUNK,
-    "Sent": MailboxRole.SENT,
-    "Sent Messages": MailboxRole.SENT,
-    "Trash": MailboxRole.TRASH,
-}
 
 
 def is_inbox(mailbox: mailbox_pb2.Mailbox) -> bool:
-    """By its role: its name says nothing."""
+    """Return whether this is INBOX, which may have another name in the store."""
     return int(mailbox.role) == MailboxRole.INBOX
 
 
 def use_of(mailbox: mailbox_pb2.Mailbox) -> str:
-    """Its special use, empty for none."""
+    """Return the special-use attribute of the mailbox, or an empty string."""
     return _USES.get(int(mailbox.role), "")
 
 
 class Folders:
-    """All mailboxes as they were at one time.
+    """A snapshot of all mailboxes of an account."""
 
-    kept: names that were subscribed without a mailbox; missing: those that have none now.
-    """
-
-    def __init__(self, mailboxes: Sequence[mailbox_pb2.Mailbox]) -> None:
-        known = paths(mailboxes)
-        inbox = next((known[each.id] for each in mailboxes if is_inbox(each)), INBOX)
-        self.parents = {each.parent_id for each in mailboxes}
+    def __init__(self) -> None:
         self.by_path: dict[str, mailbox_pb2.Mailbox] = {}
-        for mailbox in mailboxes:
-            path = known[mailbox.id]
-            if path == inbox or path.startswith(inbox + SEPARATOR):
-                path = INBOX + path[len(inbox) :]
-            self.by_path.setdefault(path, mailbox)
-        self.kept = {
-            name.removeprefix(_SUBSCRIBED)
-            for each in mailboxes
-            if is_inbox(each)
-            for name in each.attributes
-            if name.startswith(_SUBSCRIBED)
-        }
-        self.missing = self.kept - set(self.by_path)
+        self.path_by_role: dict[int, str] = {}
+        self.parent_ids: set[str] = set()
+        # This includes subscribed names that have no mailbox.
+        self.subscribed: set[str] = set()
+        # The API and earlier releases store names without normalizing them.
+        self._stored_paths: dict[str, str] = {}
+
+    @classmethod
+    async def build(cls, mailboxes: Sequence[mailbox_pb2.Mailbox]) -> Folders:
+        """Index the mailboxes by name."""
+        folders = cls()
+        by_id = {each.id: each async for each in paced(mailboxes)}
+        async for mailbox in paced(mailboxes):
+            folders._add(_path_of(mailbox, by_id), mailbox)
+        if inbox := folders.by_path.get(INBOX):
+            folders.subscribed.update(map(folders.resolve, attributes.subscriptions(inbox)))
+        return folders
+
+    def _add(self, path: str, mailbox: mailbox_pb2.Mailbox) -> None:
+        if path in self.by_path:
+            # In the store a name may contain the separator, so two mailboxes can share a path.
+            path = f"{path} ({mailbox.id})"
+        self.by_path[path] = mailbox
+        self._stored_paths.setdefault(names.normalize(path), path)
+        self.parent_ids.add(mailbox.parent_id)
+        if mailbox.role:
+            self.path_by_role[mailbox.role] = path
+        if mailbox.subscribed:
+            self.subscribed.add(path)
+
+    def resolve(self, path: str) -> str:
+        """Return the name under which LIST shows this mailbox, or would show it if it existed."""
+        if path in self.by_path:
+            return path
+        path = names.normalize(path)
+        return self._stored_paths.get(path, path)
+
+    def get(self, path: str) -> mailbox_pb2.Mailbox | None:
+        """Return the mailbox with this name in any normalization form, if there is one."""
+        return self.by_path.get(self.resolve(path))
 
     def find(self, path: str, code: str = "NONEXISTENT") -> mailbox_pb2.Mailbox:
-        """The mailbox of that name. Raises NoError with the code."""
-        found = self.by_path.get(path)
+        """Return the mailbox with this name. Raises NoError with the given response code."""
+        found = self.get(path)
         if found is None:
-            raise NoError("There is no such mailbox", code)
+            raise NoError("Mailbox does not exist", code)
         return found
 
 
+def _path_of(mailbox: mailbox_pb2.Mailbox, by_id: dict[str, mailbox_pb2.Mailbox]) -> str:
+    levels: list[str] = []
+    current: mailbox_pb2.Mailbox | None = mailbox
+    # The list is read in pages, so a concurrent rename can make the parents appear as a cycle.
+    while current is not None and len(levels) < LEVELS_MAX:
+        if is_inbox(current):
+            levels.append(INBOX)
+            break
+        levels.append(current.name)
+        current = by_id.get(current.parent_id)
+    return SEPARATOR.join(reversed(levels))
+
+
 async def read(mail: AsyncClient, account: str) -> Folders:
-    """All, as they are now."""
-    return Folders(await mail.list_mailboxes(account, consistency=Consistency.LINEARIZABLE))
+    """Read the current mailboxes of the account."""
+    mailboxes = await mail.list_mailboxes(account, consistency=Consistency.LINEARIZABLE)
+    return await Folders.build(mailboxes)
 
 
 async def find(
     mail: AsyncClient, account: str, path: str, code: str = "NONEXISTENT"
 ) -> mailbox_pb2.Mailbox:
-    """One as it is now. Raises NoError with the code."""
+    """Read one mailbox. Raises NoError with the given response code if it does not exist."""
     now = Consistency.LINEARIZABLE
     if path == INBOX:
         return await mail.get_mailbox(account, MailboxRole.INBOX, consistency=now)
     with suppress(errors.MailboxNotFoundError, errors.BadFieldError):
-        return await mail.get_mailbox_by_path(account, path.split(SEPARATOR), consistency=now)
-    # In the store a name may have the separator in it, and the INBOX another name.
+        levels = path.split(SEPARATOR, LEVELS_MAX)
+        return await mail.get_mailbox_by_path(account, levels, consistency=now)
+    # The stored name may contain the separator, or be in another normalization form.
     return (await read(mail, account)).find(path, code)
 
 
 async def create(
+    mail: AsyncClient, account: str, path: str, role: MailboxRole = MailboxRole.NONE
+) -> mailbox_pb2.Mailbox:
+    """Create a mailbox and its missing superiors."""
+    folders = await read(mail, account)
+    if folders.get(path) is not None:
+        raise NoError("Mailbox already exists", "ALREADYEXISTS")
+    path = names.validate(path)
+    try:
+        if role in folders.path_by_role:
+            raise errors.MailboxRoleExistsError(role.name)
+        parent_id = await ensure_exists(mail, account, folders, names.parent(path))
+        return await _create_child(mail, account, folders, parent_id, path, role)
+    except errors.MailboxRoleExistsError:
+        raise NoError("Another mailbox has this special use", "USEATTR") from None
+
+
+async def ensure_exists(mail: AsyncClient, account: str, folders: Folders, path: str) -> str:
+    """Return the id of a superior mailbox, and create it if needed. The top level has no id."""
+    if not path:
+        return ""
+    if existing := folders.get(path):
+        return existing.id
+    parent_id = await ensure_exists(mail, account, folders, names.parent(path))
+    try:
+        return (await _create_child(mail, account, folders, parent_id, path)).id
+    except errors.MailboxExistsError:  # Another connection has just created it.
+        return (await find(mail, account, path)).id
+
+
+async def _create_child(
     mail: AsyncClient,
     account: str,
+    folders: Folders,
+    parent_id: str,
     path: str,
     role: MailboxRole = MailboxRole.NONE,
 ) -> mailbox_pb2.Mailbox:
-    """A mailbox, and those above it that are not there."""
-    names = path.split(SEPARATOR)
-    if not all(names):
-        raise NoError("A name of a mailbox has an empty part", "CANNOT")
-    folders = await read(mail, account)
-    usual = _BY_NAME.get(path, MailboxRole.NONE)
-    if not role and all(int(each.role) != usual for each in folders.by_path.values()):
-        role = usual
-    parent_id, at = "", ""
-    made: mailbox_pb2.Mailbox | None = None
-    for number, name in enumerate(names, 1):
-        at = f"{at}{SEPARATOR}{name}" if at else name
-        there = folders.by_path.get(at)
-        last = number == len(names)
-        if there is not None and not last:
-            parent_id = there.id
-            continue
-        if there is not None:
-            raise NoError("This mailbox is there already", "ALREADYEXISTS")
-        try:
-            made = await once(
-                mail.create_mailbox,
-                account,
-                name,
-                parent_id=parent_id,
-                role=role if last else MailboxRole.NONE,
-                subscribed=at in folders.missing,
-            )
-        except errors.MailboxRoleExistsError:
-            raise NoError("Another mailbox has this use", "USEATTR") from None
-        parent_id = made.id
-    assert made is not None, "a path has a name"
-    return made
+    async def create_with(role: MailboxRole) -> mailbox_pb2.Mailbox:
+        return await once(
+            mail.create_mailbox,
+            account,
+            path.rpartition(SEPARATOR)[2],
+            parent_id=parent_id,
+            role=role,
+            subscribed=path in folders.subscribed,
+        )
 
-
-async def subscribe_name(mail: AsyncClient, account: str, path: str, subscribed: bool) -> None:
-    """Keeps a subscription without a mailbox: only the client may end it (RFC 9051 section 6.3.7).
-    INBOX has these names among its attributes.
-    """
-    if subscribed and not (path and path.isprintable()):
-        raise NoError("No mailbox can have this name", "CANNOT")
-    name = _SUBSCRIBED + path
-    for _ in range(_TRIES):
-        inbox = (await read(mail, account)).find(INBOX)
-        attributes = dict(inbox.attributes)
-        if subscribed == (name in attributes):
-            return
-        if subscribed:
-            attributes[name] = ""
-        else:
-            del attributes[name]
-        with suppress(errors.EtagMismatchError):
-            await once(
-                mail.update_mailbox, account, inbox.id, attributes=attributes, etag=inbox.etag
-            )
-            return
-    raise NoError("Others change the subscriptions all the time", "INUSE")
+    # Few clients send USE with CREATE, but most look for the attributes in LIST.
+    implied = names.implied_role(path)
+    if implied and not role and implied not in folders.path_by_role:
+        with suppress(errors.MailboxRoleExistsError):
+            return await create_with(implied)
+    return await create_with(role)

@@ -1,0 +1,73 @@
+"""Per-account IMAP state that is kept in the attributes of INBOX, since gateways store nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
+from mailraft.gateway.imap.errors import NoError
+from mailraft.gateway.imap.mailbox import names
+from mailraft.gateway.imap.once import once
+from mailraft.v1 import mailbox_pb2
+from mailraft.wire import limits
+
+DEFAULTS_CREATED = "imap-default-mailboxes"
+# A subscription outlives its mailbox (RFC 9051 section 6.3.7), so it needs a place of its own.
+_SUBSCRIBED_PREFIX = "imap-subscribed:"
+_ATTEMPTS_MAX = 10
+
+
+def subscriptions(inbox: mailbox_pb2.Mailbox) -> list[str]:
+    """Return the names that are subscribed independently of a mailbox."""
+    return [
+        key.removeprefix(_SUBSCRIBED_PREFIX)
+        for key in inbox.attributes
+        if key.startswith(_SUBSCRIBED_PREFIX) and names.is_text(key)
+    ]
+
+
+async def add_subscriptions(mail: AsyncClient, account: str, paths: Sequence[str]) -> None:
+    """Subscribe names that have no mailbox. Raises NoError if only some of them fit."""
+    keys = [_SUBSCRIBED_PREFIX + path for path in paths[: limits.ATTRIBUTES_MAX]]
+
+    def add(attributes: dict[str, str]) -> None:
+        for key in keys:
+            # One entry is reserved, so that the default mailboxes can always be recorded.
+            has_space = len(attributes.keys() | {DEFAULTS_CREATED}) < limits.ATTRIBUTES_MAX
+            if has_space and len(key.encode()) <= limits.ATTRIBUTE_MAX_BYTES:
+                attributes[key] = ""
+
+    if not (await update(mail, account, add)).keys() >= set(keys):
+        raise NoError("Subscriptions to nonexistent mailboxes are too many or too long", "LIMIT")
+
+
+async def remove_subscription(mail: AsyncClient, account: str, path: str) -> None:
+    """Remove a name from those that are subscribed independently of a mailbox."""
+    wanted = _SUBSCRIBED_PREFIX + names.normalize(path)
+
+    def remove(attributes: dict[str, str]) -> None:
+        for key in list(attributes):
+            if names.normalize(key) == wanted:
+                del attributes[key]
+
+    await update(mail, account, remove)
+
+
+async def update(
+    mail: AsyncClient, account: str, change: Callable[[dict[str, str]], None]
+) -> dict[str, str]:
+    """Apply a change to the attributes with compare-and-swap, and return the result."""
+    for _ in range(_ATTEMPTS_MAX):
+        inbox = await mail.get_mailbox(
+            account, MailboxRole.INBOX, consistency=Consistency.LINEARIZABLE
+        )
+        attributes = dict(inbox.attributes)
+        change(attributes)
+        with suppress(errors.EtagMismatchError):
+            if attributes != dict(inbox.attributes):
+                await once(
+                    mail.update_mailbox, account, inbox.id, attributes=attributes, etag=inbox.etag
+                )
+            return attributes
+    raise NoError("Another connection is changing the subscriptions; try again", "INUSE")

@@ -1,0 +1,78 @@
+"""Matching of mailbox names against the patterns of LIST and LSUB (RFC 9051 section 6.3.9)."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+from mailraft.client.paths import SEPARATOR
+from mailraft.gateway.imap.errors import NoError
+from mailraft.gateway.imap.mailbox import names
+from mailraft.gateway.special_use import INBOX
+
+# Both limits apply to the sum over all patterns of a command, each with the reference.
+PATTERNS_MAX_CHARS = 32 * 1024
+WILDCARD_PATTERNS_MAX_CHARS = 8 * 1024
+_WILDCARDS = re.compile(r"[*%]+")
+
+
+class Patterns:
+    """The patterns of one command. Matching a name takes time linear in its length."""
+
+    def __init__(self, reference: str, patterns: Sequence[str]) -> None:
+        if sum(len(reference) + len(each) for each in patterns) > PATTERNS_MAX_CHARS:
+            raise NoError(f"Patterns are longer than {PATTERNS_MAX_CHARS} characters", "LIMIT")
+        canonical = {names.normalize(reference + each) for each in patterns}
+        wild = {each for each in canonical if _WILDCARDS.search(each)}
+        if sum(map(len, wild)) > WILDCARD_PATTERNS_MAX_CHARS:
+            limit = WILDCARD_PATTERNS_MAX_CHARS
+            raise NoError(f"Patterns with wildcards are longer than {limit} characters", "LIMIT")
+        self._exact = canonical - wild
+        self._automaton = _Automaton(wild)
+        # INBOX is the only name that is case-insensitive.
+        upper = {each.upper() for each in canonical if each.isascii()}
+        self._matches_inbox = INBOX in upper or _Automaton(
+            each for each in upper if _WILDCARDS.search(each)
+        ).accepts(INBOX)
+
+    def match(self, path: str) -> str | None:
+        """Return the normalized name if a pattern matches all of it, and None otherwise."""
+        if path == INBOX:
+            return path if self._matches_inbox else None
+        path = names.normalize(path)
+        return path if path in self._exact or self._automaton.accepts(path) else None
+
+
+class _Automaton:
+    """A nondeterministic automaton with one bit per pattern position (the shift-and algorithm).
+
+    A regular expression would backtrack, which a user could exploit to block the event loop.
+    """
+
+    def __init__(self, patterns: Iterable[str]) -> None:
+        positions: defaultdict[str, int] = defaultdict(int)
+        self._initial = self._final = 0
+        bit = 1
+        for pattern in patterns:
+            self._initial |= bit
+            for char in _WILDCARDS.sub(lambda run: "*" if "*" in run[0] else "%", pattern):
+                positions[char] |= bit
+                bit <<= 1
+            self._final |= bit
+            bit <<= 1
+        self._stars = positions.pop("*", 0)
+        self._wildcards = self._stars | positions.pop("%", 0)
+        self._literals = dict(positions)
+        self._trailing_stars = self._stars & (self._final >> 1)
+
+    def accepts(self, path: str) -> bool:
+        # A wildcard may match nothing, so the position after an active one is active too.
+        active = self._initial | (self._initial & self._wildcards) << 1
+        for char in path:
+            if not active or active & self._trailing_stars:
+                break
+            repeating = self._stars if char == SEPARATOR else self._wildcards
+            active = (active & self._literals.get(char, 0)) << 1 | active & repeating
+            active |= (active & self._wildcards) << 1
+        return bool(active & self._final)

@@ -1,0 +1,73 @@
+"""CREATE (RFC 9051 section 6.3.4, RFC 6154 section 3)."""
+
+import asyncio
+
+from imap_talk import Talk, connected
+from mailraft.client import AsyncClient
+
+INBOX = '* LIST (\\HasNoChildren) "/" "INBOX"'
+
+
+async def test_invalid_name_creates_nothing(talk: Talk) -> None:
+    """A refused name leaves no superior mailboxes behind."""
+    await talk.ok("ENABLE IMAP4rev2")
+    for name, code in [
+        ("a//b", "CANNOT"),
+        ("/a", "CANNOT"),
+        ("a/b\r\n* BYE", "CANNOT"),
+        ("a/b\u2028", "CANNOT"),
+        ("a/" + "x" * 256, "CANNOT"),
+        ("a/" * 16 + "a", "LIMIT"),
+    ]:
+        [response] = await talk("CREATE {}", name.encode())
+        assert response.startswith(f"NO [{code}]"), name
+    assert await talk.ok('LIST "" *') == [INBOX]
+
+
+async def test_names_are_normalized(talk: Talk) -> None:
+    """Both normalization forms name one mailbox, and the client learns the stored name."""
+    await talk.ok("ENABLE IMAP4rev2")
+    assert await talk.ok('CREATE "Cafe\u0301"') == [
+        '* LIST () "/" "Caf\u00e9" ("OLDNAME" ("Cafe\u0301"))'
+    ]
+    for name in ("Caf\u00e9", "Cafe\u0301"):
+        assert (await talk(f'CREATE "{name}"'))[-1].startswith("NO [ALREADYEXISTS]")
+        assert await talk.ok(f'LIST "" "{name}"') == ['* LIST (\\HasNoChildren) "/" "Caf\u00e9"']
+        await talk.ok(f'STATUS "{name}" (MESSAGES)')
+
+
+async def test_stored_names_stay_reachable(node: str, talk: Talk) -> None:
+    """Mailboxes that were stored in both forms remain distinct."""
+    async with AsyncClient(node, insecure=True) as mail:
+        for name in ("e\u0301", "\u00e9"):
+            await mail.create_mailbox("alice", name)
+    await talk.ok("ENABLE IMAP4rev2")
+    await talk.ok('DELETE "\u00e9"')
+    await talk.ok('CREATE "\u00e9/x"')
+    assert await talk.ok('LIST "" *') == [
+        INBOX,
+        '* LIST (\\HasChildren) "/" "e\u0301"',
+        '* LIST (\\HasNoChildren) "/" "e\u0301/x"',
+    ]
+
+
+async def test_special_use(talk: Talk) -> None:
+    """A common name gets its use if that is free, and a use cannot be requested twice."""
+    for name in ('"Sent Items"', "Sent", "INBOX/spam", "Work/Drafts", "Old (USE (\\Archive))"):
+        await talk.ok(f"CREATE {name}")
+    assert (await talk("CREATE a/b (USE (\\Sent))"))[-1].startswith("NO [USEATTR]")
+    assert (await talk("CREATE a (USE (\\Unknown))"))[-1].startswith("NO [USEATTR]")
+    assert await talk.ok('LIST "" a') == []
+    assert await talk.ok('LIST (SPECIAL-USE) "" *') == [
+        '* LIST (\\HasNoChildren \\Junk) "/" "INBOX/spam"',
+        '* LIST (\\HasNoChildren \\Archive) "/" "Old"',
+        '* LIST (\\HasNoChildren \\Sent) "/" "Sent Items"',
+    ]
+
+
+async def test_concurrent_creation(port: int, talk: Talk) -> None:
+    """Two connections that need the same superior or imply the same use both succeed."""
+    async with connected(port) as other:
+        await asyncio.gather(talk.ok("CREATE a/b/one"), other.ok("CREATE a/b/two"))
+        await asyncio.gather(talk.ok("CREATE Junk"), other.ok("CREATE Spam"))
+    assert len(await talk.ok('LIST "" *')) == 7

@@ -1,0 +1,58 @@
+"""The mailboxes that an account gets at its first IMAP login."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from mailraft.client import AsyncClient, MailboxRole, errors
+from mailraft.gateway.imap.mailbox.defaults import DEFAULT_MAILBOXES, create_default_mailboxes
+
+
+@pytest.fixture
+async def client(node: str) -> AsyncIterator[AsyncClient]:
+    """Return a client of the store."""
+    async with AsyncClient(node, insecure=True) as found:
+        yield found
+
+
+async def subscribed(client: AsyncClient) -> dict[int, str]:
+    """Return the names of the subscribed mailboxes by role."""
+    mailboxes = await client.list_mailboxes("alice")
+    return {it.role: it.name for it in mailboxes if it.subscribed and it.name != "INBOX"}
+
+
+async def test_created_only_once(client: AsyncClient) -> None:
+    """Concurrent first logins create one set, and a deleted mailbox does not come back."""
+    await asyncio.gather(*(create_default_mailboxes(client, "alice") for _ in range(3)))
+    assert await subscribed(client) == DEFAULT_MAILBOXES
+    junk = await client.get_mailbox("alice", MailboxRole.JUNK)
+    await client.delete_mailbox("alice", junk.id)
+    await create_default_mailboxes(client, "alice")
+    assert len(await client.list_mailboxes("alice")) == 5
+
+
+async def test_existing_mailboxes_are_used(client: AsyncClient) -> None:
+    """A mailbox with the use, or with a common name for it, prevents a second one."""
+    await client.create_mailbox("alice", "Sent Items")
+    await client.create_mailbox("alice", "Unwanted", role=MailboxRole.JUNK)
+    await create_default_mailboxes(client, "alice")
+    reused = {MailboxRole.SENT: "Sent Items", MailboxRole.JUNK: "Unwanted"}
+    assert await subscribed(client) == DEFAULT_MAILBOXES | reused
+    assert len(await client.list_mailboxes("alice")) == 6
+
+
+async def test_failure_is_repaired_later(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A store error is logged and not raised, and the next login creates the mailboxes."""
+
+    async def fail(*_: object, **__: object) -> None:
+        raise errors.PermissionDeniedError("injected")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(client, "create_mailbox", fail)
+        await create_default_mailboxes(client, "alice")
+    assert "injected" in caplog.text
+    await create_default_mailboxes(client, "alice")
+    assert await subscribed(client) == DEFAULT_MAILBOXES

@@ -1,0 +1,60 @@
+"""LIST (RFC 9051 section 6.3.9, RFC 5258, RFC 5819)."""
+
+import time
+
+from imap_talk import Talk
+from mailraft.client import AsyncClient
+from mailraft.gateway.imap.grammar import utf7
+from mailraft.gateway.imap.mailbox.patterns import Patterns
+
+CHILDINFO = '("CHILDINFO" ("SUBSCRIBED"))'
+
+
+async def test_patterns(talk: Talk) -> None:
+    """INBOX matches in any case, and a name that matches several patterns is listed once."""
+    await talk.ok("CREATE a/b")
+    assert await talk.ok('LIST "" inb%') == ['* LIST (\\HasNoChildren) "/" "INBOX"']
+    assert await talk.ok('LIST "" A*') == []
+    assert await talk.ok('LIST a/ ("%" "b" "")') == ['* LIST (\\HasNoChildren) "/" "a/b"']
+    assert await talk.ok('LIST "" ""') == ['* LIST (\\Noselect) "/" ""']
+    assert await talk.ok('LIST a "" RETURN (CHILDREN)') == []
+
+
+async def test_recursive_match(talk: Talk) -> None:
+    """CHILDINFO marks superiors of subscribed names, and only selected mailboxes get STATUS."""
+    await talk.ok("UNSUBSCRIBE INBOX")
+    for command in ("CREATE a/x", "CREATE b/x"):
+        await talk.ok(command)
+    for name in ("a", "a/x", "b/x", "c/x"):
+        await talk.ok(f"SUBSCRIBE {name}")
+    assert await talk.ok('LIST (SUBSCRIBED RECURSIVEMATCH) "" % RETURN (STATUS (MESSAGES))') == [
+        f'* LIST (\\HasChildren \\Subscribed) "/" "a" {CHILDINFO}',
+        '* STATUS "a" (MESSAGES 0)',
+        f'* LIST (\\HasChildren) "/" "b" {CHILDINFO}',
+        f'* LIST (\\NonExistent) "/" "c" {CHILDINFO}',
+    ]
+    assert (await talk('LIST (SPECIAL-USE RECURSIVEMATCH) "" %'))[-1].startswith("BAD")
+
+
+async def test_stored_name_with_separator(node: str, talk: Talk) -> None:
+    """A client that descends level by level finds a mailbox whose stored name has a slash."""
+    async with AsyncClient(node, insecure=True) as mail:
+        await mail.create_mailbox("alice", "a/b")
+    assert await talk.ok('LIST "" a%') == ['* LIST (\\Noselect \\HasChildren) "/" "a"']
+    assert await talk.ok('LIST "" a/%') == ['* LIST (\\HasNoChildren) "/" "a/b"']
+
+
+async def test_pattern_limit(talk: Talk) -> None:
+    """Patterns over the limit are refused, and the connection stays open."""
+    assert (await talk('LIST "" {}', b"a*" * 5000))[-1].startswith("NO [LIMIT]")
+    assert (await talk("LIST {} (a b c)", b"a" * 15000))[-1].startswith("NO [LIMIT]")
+    await talk.ok("NOOP")
+
+
+def test_worst_cases_are_cheap() -> None:
+    """Input that makes a regular expression backtrack costs little CPU time."""
+    path = "/".join(["a" * 255] * 16)
+    start_s = time.thread_time()
+    assert not Patterns("", ["*a%" + "a" * 100 + "b", "*a%a" * 200 + "b"]).match(path)
+    assert utf7.decode("&-" * 8000) == "&" * 8000
+    assert time.thread_time() - start_s < 0.2

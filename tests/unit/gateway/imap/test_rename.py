@@ -1,0 +1,58 @@
+"""RENAME (RFC 9051 section 6.3.6)."""
+
+from imap_talk import Talk
+
+TRASH = '* LIST (\\HasChildren \\Trash) "/" "Trash"'
+
+
+async def test_special_use_does_not_enter_the_trash(talk: Talk) -> None:
+    """A mailbox and its inferiors lose their use in the trash; a common name restores it."""
+    for name in ("Trash", "Sent", "Sent/Old (USE (\\Archive))"):
+        await talk.ok(f"CREATE {name}")
+    await talk.ok("RENAME Sent Outgoing")
+    assert len(await talk.ok('LIST (SPECIAL-USE) "" *')) == 3
+    await talk.ok("RENAME Outgoing Trash/2026/Outgoing")
+    assert await talk.ok('LIST (SPECIAL-USE) "" *') == [TRASH]
+    await talk.ok('RENAME Trash/2026/Outgoing "Sent Items"')
+    assert await talk.ok('LIST (SPECIAL-USE) "" *') == [
+        '* LIST (\\HasChildren \\Sent) "/" "Sent Items"',
+        TRASH,
+    ]
+
+
+async def test_refused_rename_changes_nothing(talk: Talk) -> None:
+    """No superior of the new name is created when the command fails."""
+    await talk.ok("CREATE a")
+    before = await talk.ok('LIST "" *')
+    for arguments, code in [
+        ("a inbox", "ALREADYEXISTS"),
+        ("a a/b/c", "CANNOT"),
+        ("a b//c", "CANNOT"),
+        ("a b/" + "x" * 256, "CANNOT"),
+        ("missing b/c", "NONEXISTENT"),
+    ]:
+        assert (await talk(f"RENAME {arguments}"))[-1].startswith(f"NO [{code}]")
+    assert await talk.ok('LIST "" *') == before
+
+
+async def test_rename_inbox(talk: Talk) -> None:
+    """The messages move, while INBOX and its inferiors stay."""
+    await talk.ok("CREATE INBOX/a")
+    await talk.append("INBOX", b"Subject: x\r\n\r\n")
+    await talk.ok("RENAME INBOX b")
+    assert (await talk.ok('LIST "" * RETURN (STATUS (MESSAGES))'))[1::2] == [
+        '* STATUS "INBOX" (MESSAGES 0)',
+        '* STATUS "INBOX/a" (MESSAGES 0)',
+        '* STATUS "b" (MESSAGES 1)',
+    ]
+
+
+async def test_subscriptions(talk: Talk) -> None:
+    """The new name is subscribed, and the old one stays so until the client unsubscribes."""
+    await talk.ok("UNSUBSCRIBE INBOX")
+    await talk.ok("CREATE a/x")
+    await talk.ok("SUBSCRIBE a/x")
+    await talk.ok("RENAME a b")
+    assert await talk.ok('LSUB "" *') == ['* LSUB () "/" "a/x"', '* LSUB () "/" "b/x"']
+    await talk.ok("UNSUBSCRIBE a/x")
+    assert await talk.ok('LSUB "" *') == ['* LSUB () "/" "b/x"']

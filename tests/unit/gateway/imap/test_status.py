@@ -1,0 +1,23 @@
+"""STATUS (RFC 9051 section 6.3.11, RFC 8438, RFC 9208 section 4.1.4)."""
+
+from imap_talk import Talk
+
+MESSAGE = b"Subject: x\r\n\r\ntext\r\n"
+
+
+async def test_counts(talk: Talk) -> None:
+    """Each requested item is reported once, in the order of the request."""
+    await talk.append("INBOX", MESSAGE)
+    await talk.append("INBOX", MESSAGE + b"more\r\n", flags="\\Seen \\Deleted")
+    items = "UIDNEXT MESSAGES UNSEEN DELETED SIZE DELETED-STORAGE MESSAGES"
+    assert await talk.ok(f"STATUS inbox ({items})") == [
+        '* STATUS "INBOX" (UIDNEXT 3 MESSAGES 2 UNSEEN 1 DELETED 1 SIZE 46 DELETED-STORAGE 26)'
+    ]
+
+
+async def test_refusals(talk: Talk) -> None:
+    """A missing mailbox gets NO without an echo of its name, and an unknown item gets BAD."""
+    await talk.ok("ENABLE UTF8=ACCEPT")
+    [response] = await talk("STATUS {} (MESSAGES)", b"a\r\n* BYE")
+    assert response.startswith("NO [NONEXISTENT]")
+    assert (await talk("STATUS INBOX (COLOUR)"))[-1].startswith("BAD")
