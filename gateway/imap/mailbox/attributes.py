@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
+from mailraft.gateway import keywords
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox import names
 from mailraft.gateway.imap.once import once
@@ -15,6 +16,8 @@ from mailraft.wire import limits
 DEFAULTS_CREATED = "imap-default-mailboxes"
 # A subscription outlives its mailbox (RFC 9051 section 6.3.7), so it needs a place of its own.
 _SUBSCRIBED_PREFIX = "imap-subscribed:"
+# The remaining attributes are reserved for keyword spellings and for DEFAULTS_CREATED.
+SUBSCRIPTIONS_MAX = limits.ATTRIBUTES_MAX - keywords.ATTRIBUTES_MAX - 1
 _ATTEMPTS_MAX = 10
 
 
@@ -33,8 +36,8 @@ async def add_subscriptions(mail: AsyncClient, account: str, paths: Sequence[str
 
     def add(attributes: dict[str, str]) -> None:
         for key in keys:
-            # One entry is reserved, so that the default mailboxes can always be recorded.
-            has_space = len(attributes.keys() | {DEFAULTS_CREATED}) < limits.ATTRIBUTES_MAX
+            used = sum(each.startswith(_SUBSCRIBED_PREFIX) for each in attributes)
+            has_space = used < SUBSCRIPTIONS_MAX and len(attributes) < limits.ATTRIBUTES_MAX
             if has_space and len(key.encode()) <= limits.ATTRIBUTE_MAX_BYTES:
                 attributes[key] = ""
 
