@@ -37,6 +37,7 @@ MINUTES ?= 60
 # Folders reach the shell by the environment: their names may have blanks.
 export CORPUS ?=
 export AGAINST ?=
+export IMAPTEST ?=
 
 .PHONY: help
 help: ## list the targets
@@ -131,6 +132,11 @@ alerts: $(VENV) ## a real Prometheus scrapes a cluster with faults: do the right
 .PHONY: mail-programs
 mail-programs: $(VENV) ## mbsync, offlineimap, neomutt, curl and imapclient at a gateway; two gateways at once
 	@$(BIN)/python -m pytest tests/mail_programs -v -rs
+
+.PHONY: imaptest
+imaptest: $(VENV) ## run the scripted tests of Dovecot's imaptest: IMAPTEST=path to your binary
+	@[ -n "$$IMAPTEST" ] || { echo "usage: make imaptest IMAPTEST=path/to/src/imaptest" >&2; exit 2; }
+	@$(BIN)/python -m pytest tests/mail_programs/test_imaptest.py -s --tb=short
 
 .PHONY: backup
 backup: $(VENV) ## destroy a cluster under load and restore it; an account at 20 random times (5 min)

@@ -1,0 +1,19 @@
+"""A local cluster for clients that log in without TLS, which a gateway allows on loopback."""
+
+from contextlib import asynccontextmanager
+
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.topology.addresses import split_address
+from mailraft.wire import passwords
+
+
+@asynccontextmanager
+async def plain_gateway(folder):
+    """Yield a client and the IMAP port. The account alice is new, and its password is secret."""
+    options = LocalOptions(3, 1, insecure=True, imap_port=0)
+    async with LocalCluster(folder / "cluster", options) as cluster:
+        await cluster.wait_ready()
+        async with cluster.client() as client:
+            await client.create_account("alice")
+            await client.set_password("alice", passwords.hashed("secret"))
+            yield client, split_address(cluster.imap_address)[1]

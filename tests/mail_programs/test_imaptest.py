@@ -1,0 +1,44 @@
+"""Dovecot's imaptest, which the user builds: make imaptest IMAPTEST=path/to/src/imaptest."""
+
+import asyncio
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+from tests.mail_programs.plain_gateway import plain_gateway
+
+
+@pytest.fixture
+def imaptest():
+    """Return the program and the directory of its test scripts."""
+    if not os.environ.get("IMAPTEST"):
+        pytest.skip("IMAPTEST does not name an imaptest binary")
+    program = Path(os.environ["IMAPTEST"]).resolve()
+    scripts = Path(os.environ.get("IMAPTEST_SCRIPTS") or program.parent / "tests").resolve()
+    assert program.is_file(), f"IMAPTEST: {program} does not exist"
+    assert scripts.is_dir(), f"{scripts} does not exist: set IMAPTEST_SCRIPTS to src/tests"
+    return program, scripts
+
+
+@pytest.mark.timeout(900)
+async def test_the_scripted_tests_of_imaptest_pass(imaptest, tmp_path):
+    """No test group fails, and none is skipped for a missing capability."""
+    program, scripts = imaptest
+    async with plain_gateway(tmp_path) as (_, port):
+        server = ["host=127.0.0.1", f"port={port}", "user=alice", "pass=secret"]
+        done = await asyncio.to_thread(
+            subprocess.run,
+            [program, *server, f"test={scripts}"],
+            cwd=tmp_path,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            errors="replace",
+            timeout=800,
+            check=False,
+        )
+    print(done.stdout)
+    assert re.search(r"\b[1-9]\d* test groups: 0 failed, 0 skipped", done.stdout)
+    assert done.returncode == 0
