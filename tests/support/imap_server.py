@@ -46,6 +46,9 @@ class ImapServer:
     refused: set[int] = field(default_factory=set)
     breaks_after: int = 0  # so many commands each connection is cut, if not 0
     context: ssl.SSLContext | None = None  # for TLS from the start, or for STARTTLS
+    raw_list: bytes = b""  # replaces the LIST responses
+    unsolicited: str = ""  # a response that follows those of every FETCH
+    failures: dict[str, list[str]] = field(default_factory=dict)  # by verb; each is sent once
     port: int = 0
     commands: list[str] = field(default_factory=list)
 
@@ -92,13 +95,14 @@ class _Connection:
         self._send("* OK ready")
         done = 0
         while line := self._file.readline():
-            tag, _, command = line.decode().strip().partition(" ")
+            tag, _, command = line.decode(errors="surrogateescape").strip().partition(" ")
             self._server.commands.append(command)
             done += 1
             if self._server.breaks_after and done > self._server.breaks_after:
                 return
             verb, _, rest = command.removeprefix("UID ").partition(" ")
-            answer = getattr(self, f"_{verb.lower()}")(rest)
+            failures = self._server.failures.get(verb)
+            answer = failures.pop(0) if failures else getattr(self, f"_{verb.lower()}")(rest)
             self._send(f"{tag} {answer or 'OK done'}")
             if verb == "STARTTLS":
                 assert self._server.context
@@ -127,6 +131,9 @@ class _Connection:
         self._send(f"* NAMESPACE {self._server.namespaces}")
 
     def _list(self, _: str) -> None:
+        if self._server.raw_list:
+            self._send("", self._server.raw_list)
+            return
         for name, box in self._server.boxes.items():
             self._send(f'* LIST ({box.attributes}) "{self._server.separator}" "{name}"')
 
@@ -136,7 +143,14 @@ class _Connection:
                 self._send(f'* LSUB () "{self._server.separator}" "{name}"')
 
     def _examine(self, name: str) -> str:
-        box = self._server.boxes.get(name.strip('"'))
+        if literal := re.fullmatch(r"\{(\d+)\}", name):
+            self._send("+ ")
+            name = self._file.read(int(literal[1]) + 2)[:-2].decode(errors="surrogateescape")
+        elif name.isascii():
+            name = re.sub(r"\\(.)", r"\1", name[1:-1])
+        else:
+            return "BAD 8-bit data in a quoted string"
+        box = self._server.boxes.get(name)
         if box is None or "Closed" in name:
             return "NO [NOPERM] not yours"
         self._box = box
@@ -166,4 +180,6 @@ class _Connection:
                 self._send(
                     f"* 1 FETCH (UID {uid} BODY[] {{{len(mail.raw)}}}", b"\r\n" + mail.raw, b")\r\n"
                 )
+        if self._server.unsolicited:
+            self._send(self._server.unsolicited)
         return "OK done"

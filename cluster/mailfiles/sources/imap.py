@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, chain, count
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import unquote, urlsplit
@@ -28,6 +28,8 @@ from mailraft.cluster.errors import (
 )
 from mailraft.cluster.mailfiles.folders import INBOX, decoded, role_of
 from mailraft.cluster.mailfiles.marks import keyword_of
+from mailraft.cluster.mailfiles.sources import imap_responses
+from mailraft.cluster.mailfiles.sources.imap_throttling import Backoff, is_temporary
 from mailraft.cluster.mailfiles.sources.source import Folder, LeftOut, Message
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
@@ -102,7 +104,7 @@ def _password(whose: str, file: Path | None) -> str:
 class ImapServer:
     """Implements source.Source. Nothing is changed on the server: what is unseen stays so.
 
-    A connection that breaks is made again, once for each question.
+    Each command is retried once after a lost connection, and repeatedly while it is throttled.
     """
 
     def __init__(self, host: str, port: int, user: str, password: str, *, tls: bool) -> None:
@@ -128,17 +130,21 @@ class ImapServer:
 
     def __iter__(self) -> Iterator[Folder | Message | LeftOut]:
         own, others = self._ask(b"", _namespaces)
-        listed = self._ask(b"", lambda client: client.list_folders())
+        listed, malformed = self._ask(b"", imap_responses.list_mailboxes)
+        for line in malformed:
+            yield LeftOut(repr(line)[1:], "the server's LIST response cannot be parsed")
         subscribed = self._ask(b"", _subscribed)
-        told = {_ROLES.get(mark.lower()) for marks, _, _ in listed for mark in marks}
-        for attributes, separator, found in sorted(listed, key=lambda each: _as_bytes(each[2])):
-            name, marks = _as_bytes(found), {each.lower() for each in attributes}
+        told = {_ROLES.get(mark) for marks, _ in listed.values() for mark in marks}
+        paths: set[tuple[str, ...]] = set()
+        for name, (marks, separator) in sorted(listed.items()):
             path = _path(name, separator, own)
             if marks & _NO_MAIL or not path:
                 continue
             if name.startswith(others):
                 yield LeftOut("/".join(path), "it is shared, or another user's", lost=False)
                 continue
+            path = _unique(path, paths)
+            paths.add(path)
             role = next((_ROLES[each] for each in sorted(marks) if each in _ROLES), None)
             if role is None and role_of(path) in told:  # the server knows better than a name
                 role = MailboxRole.NONE
@@ -158,7 +164,7 @@ class ImapServer:
         )
         yield folder
         uid_next = folder.uid_next or UIDS_END
-        step = SEARCHED_AT_ONCE if status[b"EXISTS"] > SEARCHED_AT_ONCE else uid_next
+        step = SEARCHED_AT_ONCE if status.get(b"EXISTS", 0) > SEARCHED_AT_ONCE else uid_next
         for first in range(1, uid_next, step):
             uids = self._ask(
                 name, partial(_search, first=first, last=min(first + step, uid_next) - 1)
@@ -243,29 +249,34 @@ class ImapServer:
         read, does not keep the others back: it is why.
         """
         try:
-            found = self._ask(name, lambda client: client.fetch(uids, items))
+            found = self._ask(name, partial(imap_responses.fetch, uids=uids, items=items))
         except (IMAPClientError, ValueError) as error:
             if len(uids) == 1:
                 return {uids[0]: f"the server refuses it: {error}"}
             middle = len(uids) // 2
             first = self._fetch(name, uids[:middle], items)
             return first | self._fetch(name, uids[middle:], items)
-        return {uid: found[uid] for uid in uids if uid in found}  # it tells of others' flags too
+        return dict(found)
 
     # ---- the connection
 
     def _ask(self, name: bytes, question: Callable[[IMAPClient], T]) -> T:
-        """name: of the folder that it is about. Raises IMAPClientError for an answer NO or BAD."""
-        try:
-            return self._ask_once(name, question)
-        except (IMAPClientAbortError, OSError):
-            self._drop()
-        try:
-            return self._ask_once(name, question)
-        except (IMAPClientAbortError, OSError) as error:
-            self._drop()
-            message = f"the connection to {self._host} broke twice: {error}"
-            raise UnreachableError(message, "import again: it goes on") from None
+        """Run a command in the named folder. Raises IMAPClientError for a NO or BAD response."""
+        backoff, reconnected = Backoff(self._host), False
+        while True:
+            try:
+                return self._ask_once(name, question)
+            except (IMAPClientAbortError, OSError) as error:
+                self._drop()
+                if backoff.wait(error):
+                    continue
+                if reconnected:
+                    message = f"the connection to {self._host} broke twice: {error}"
+                    raise UnreachableError(message, "import again: it goes on") from None
+                reconnected = True
+            except (IMAPClientError, ClusterError) as error:
+                if not backoff.wait(error):
+                    raise
 
     def _drop(self) -> None:
         if self._client:
@@ -284,7 +295,7 @@ class ImapServer:
         if name and name != self._selected:
             assert self._client  # it is connected
             self._selected = b""  # also if this fails
-            self._status = self._client.select_folder(name, readonly=True)
+            self._status = imap_responses.examine(self._client, name)
             uid_validity = int(self._status.get(b"UIDVALIDITY", 0))
             if self._uid_validities.setdefault(name, uid_validity) != uid_validity:
                 raise IMAPClientError("the folder was made anew meanwhile")
@@ -330,11 +341,11 @@ def _namespaces(client: IMAPClient) -> tuple[tuple[bytes, ...], tuple[bytes, ...
 
 def _subscribed(client: IMAPClient) -> set[bytes]:
     try:
-        return {_as_bytes(name) for _, _, name in client.list_sub_folders()}
-    except IMAPClientAbortError:
-        raise
-    except IMAPClientError:  # IMAP4rev2 has no LSUB
-        return set()
+        return set(imap_responses.list_mailboxes(client, "LSUB")[0])
+    except IMAPClientError as error:
+        if isinstance(error, IMAPClientAbortError) or is_temporary(error):
+            raise
+        return set()  # IMAP4rev2 has no LSUB.
 
 
 def _path(name: bytes, separator: bytes | None, own: tuple[bytes, ...]) -> tuple[str, ...]:
@@ -342,14 +353,22 @@ def _path(name: bytes, separator: bytes | None, own: tuple[bytes, ...]) -> tuple
     if name.upper() == b"INBOX":
         return (INBOX,)
     prefix = max((each for each in own if name.startswith(each)), key=len, default=b"")
-    rest = name.removeprefix(prefix).decode("utf-8", "replace")
-    parts = rest.split(separator.decode()) if separator else [rest]
-    return tuple(decoded(part) for part in parts if part)
+    rest = name.removeprefix(prefix)
+    parts = rest.split(separator) if separator else [rest]
+    return tuple(decoded(_text(part)) for part in parts if part)
 
 
-def _as_bytes(name: bytes | str) -> bytes:
-    """A folder called 2010 comes as a str."""
-    return name if isinstance(name, bytes) else name.encode()
+def _text(name: bytes) -> str:
+    try:
+        return name.decode()
+    except UnicodeDecodeError:
+        return name.decode("latin-1")
+
+
+def _unique(path: tuple[str, ...], taken: set[tuple[str, ...]]) -> tuple[str, ...]:
+    """Keep folders apart whose names decode to the same text, because their UIDs may collide."""
+    numbered = ((*path[:-1], f"{path[-1]} ({number})") for number in count(2))
+    return next(each for each in chain([path], numbered) if each not in taken)
 
 
 def _search(client: IMAPClient, first: int, last: int) -> list[int]:

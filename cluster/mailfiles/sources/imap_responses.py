@@ -1,0 +1,114 @@
+"""Runs the IMAP commands whose responses imapclient misreads, on imapclient's own connection.
+
+imapclient cannot parse an unquoted mailbox name with `[`, turns names such as `007` into numbers,
+refuses 8-bit names, and takes the sequence number of an unsolicited FETCH response for a UID.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from imapclient import IMAPClient
+from imapclient.exceptions import IMAPClientAbortError, IMAPClientError
+from imapclient.response_parser import parse_fetch_response
+
+_QUOTED = rb'"((?:[^"\\]|\\.)*)"'
+# Some servers do not escape a backslash that is their hierarchy delimiter.
+_LIST = re.compile(rb'\(([^)]*)\) +(?:NIL|"\\?(.)") +(?:%b|([^" ][^ ]*))' % _QUOTED, re.IGNORECASE)
+_STATUS_ITEMS = ("EXISTS", "UIDVALIDITY", "UIDNEXT", "HIGHESTMODSEQ")
+
+
+class ListedMailbox(NamedTuple):
+    """A LIST or LSUB response. The attributes are in lower case."""
+
+    attributes: frozenset[bytes]
+    delimiter: bytes | None
+
+
+def list_mailboxes(
+    client: IMAPClient, command: str = "LIST"
+) -> tuple[dict[bytes, ListedMailbox], list[bytes]]:
+    """Return the mailboxes by name, and the responses that could not be parsed."""
+    mailboxes, malformed = {}, []
+    for first, *_ in _run(client, command, command, '""', '"*"'):
+        line, literal = first if isinstance(first, tuple) else (first, None)
+        if match := _LIST.match(line):
+            name = literal if literal is not None else match[4] or _unescape(match[3])
+            mailboxes[name] = ListedMailbox(frozenset(match[1].lower().split()), match[2])
+        else:
+            malformed.append(line)
+    return mailboxes, malformed
+
+
+def examine(client: IMAPClient, name: bytes) -> dict[bytes, int]:
+    """Open a mailbox read-only and return its numeric status items."""
+    connection = _connection(client)
+    if b"\r" in name or b"\n" in name:
+        _examine_as_literal(connection, name)
+    else:
+        try:
+            _check("EXAMINE", *connection.select(b'"%b"' % _escape(name), readonly=True))
+        except IMAPClientError as error:
+            # Strict servers accept 8-bit names only in a literal.
+            if name.isascii() or isinstance(error, IMAPClientAbortError):
+                raise
+            _examine_as_literal(connection, name)
+    responses = connection.untagged_responses
+    status = {each.encode(): responses.get(each, [None])[-1] for each in _STATUS_ITEMS}
+    return {name: int(value) for name, value in status.items() if value and value.isdigit()}
+
+
+def fetch(
+    client: IMAPClient, uids: Sequence[int], items: Sequence[str]
+) -> dict[int, dict[bytes, Any]]:
+    """Return the data items of the requested messages by UID. The caller detects missing ones."""
+    requested, found = set(uids), dict[int, dict[bytes, Any]]()
+    arguments = "FETCH", ",".join(map(str, uids)), f"({' '.join(items)})"
+    for response in _run(client, "FETCH", "UID", *arguments):
+        # A malformed response must not affect the other messages.
+        with suppress(IMAPClientError, ValueError):
+            parsed = parse_fetch_response(response, normalise_times=False, uid_is_key=False)
+            for data in parsed.values():
+                # A response to UID FETCH always has the UID (RFC 9051 section 6.4.9).
+                if (uid := data.get(b"UID")) in requested:
+                    found.setdefault(uid, {}).update(data)
+    return found
+
+
+def _connection(client: IMAPClient) -> Any:
+    """Return the imaplib connection, for which imapclient has no public accessor."""
+    return client._imap
+
+
+def _run(client: IMAPClient, response_name: str, *command: str) -> Iterator[list[Any]]:
+    """Yield each untagged response as imaplib's pieces: a tuple per literal, then the rest."""
+    connection = _connection(client)
+    connection.untagged_responses.pop(response_name, None)
+    _check(response_name, *connection._simple_command(*command))
+    pieces = []
+    for piece in connection.untagged_responses.pop(response_name, ()):
+        pieces.append(piece)
+        if not isinstance(piece, tuple):
+            yield pieces
+            pieces = []
+
+
+def _examine_as_literal(connection: Any, name: bytes) -> None:
+    connection.literal = name
+    _check("EXAMINE", *connection.select(None, readonly=True))
+
+
+def _check(command: str, status: str, text: Sequence[bytes]) -> None:
+    if status != "OK":
+        raise IMAPClientError(f"{command} failed: {text[-1].decode(errors='replace')}")
+
+
+def _escape(name: bytes) -> bytes:
+    return re.sub(rb'["\\]', rb"\\\g<0>", name)
+
+
+def _unescape(name: bytes) -> bytes:
+    return re.sub(rb'\\(["\\])', rb"\1", name)

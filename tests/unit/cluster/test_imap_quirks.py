@@ -1,0 +1,87 @@
+"""An import over IMAP survives unusual folder names, unsolicited responses and throttling."""
+
+import contextlib
+
+import pytest
+
+from imap_server import PASSWORD, Box, ImapServer, Mail
+from mailraft.cluster.errors import UnreachableError
+from mailraft.cluster.mailfiles.sources import imap, imap_throttling
+from mailraft.cluster.mailfiles.sources.source import LeftOut, Message
+
+THROTTLED = "BAD Request is throttled. Suggested Backoff Time: 9500 milliseconds"
+
+
+@pytest.fixture
+def delays(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Record the delays between retries instead of sleeping."""
+    recorded: list[float] = []
+    monkeypatch.setattr(imap_throttling, "sleep", recorded.append)
+    return recorded
+
+
+def download(server: ImapServer) -> tuple[list[tuple[Message, bytes | None]], list[LeftOut]]:
+    """Return each message with its content, and everything that was skipped."""
+    with server.running():
+        source = imap.ImapServer("127.0.0.1", server.port, "ann@example.org", PASSWORD, tls=False)
+        with contextlib.closing(source):
+            items = list(source)
+            messages = [(each, each.read()) for each in items if isinstance(each, Message)]
+    return messages, [each for each in items if isinstance(each, LeftOut)]
+
+
+def test_unusual_folder_names() -> None:
+    """Every folder keeps its name and its mail, and a malformed LIST response is reported."""
+    names = [  # on the wire, on the server, imported
+        (b"todo[1", "todo[1", "todo[1"),
+        (b"007", "007", "007"),
+        (b"NIL", "NIL", "NIL"),
+        (rb'"a \"b\" \\c"', 'a "b" \\c', 'a "b" \\c'),
+        (b"{4}\r\na\r\nb", "a\r\nb", "a\r\nb"),
+        (b'"x" ("CHILDINFO" ("SUBSCRIBED"))', "x", "x"),
+        (b"B&APw-ro", "B&APw-ro", "Büro"),
+        ('"Büro"'.encode(), "Büro", "Büro (2)"),
+        (b'"K\xf6ln"', "K\udcf6ln", "Köln"),
+    ]
+    boxes = {
+        stored: Box({1: Mail(imported.encode())}, subscribed=False) for _, stored, imported in names
+    }
+    lines = [b'* LIST () "/" ' + wire for wire, _, _ in (*names, names[0])]
+    messages, skipped = download(ImapServer(boxes, raw_list=b"\r\n".join([*lines, b"* LIST odd"])))
+    assert sorted((each.folder.path, raw) for each, raw in messages) == sorted(
+        ((imported,), imported.encode()) for _, _, imported in names
+    )
+    assert len(skipped) == 1
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        r"* 2 FETCH (FLAGS (\Deleted))",
+        r"* 3 FETCH (UID 9 FLAGS (\Deleted))",
+        "* 2 FETCH (FLAGS ([))",
+    ],
+)
+def test_unsolicited_fetch_responses(response: str) -> None:
+    """A sequence number is never taken for a UID."""
+    boxes = {"INBOX": Box({2: Mail(b"two"), 5: Mail(b"five")})}
+    messages, skipped = download(ImapServer(boxes, unsolicited=response))
+    assert [(each.deleted, raw) for each, raw in messages] == [(False, b"two"), (False, b"five")]
+    assert not skipped
+
+
+@pytest.mark.parametrize("verb", ["AUTHENTICATE", "LIST", "LSUB", "EXAMINE", "SEARCH", "FETCH"])
+def test_a_throttled_command_is_retried(verb: str, delays: list[float]) -> None:
+    """The client waits as long as the server suggests, or else backs off exponentially."""
+    failures = {verb: [THROTTLED, "NO [UNAVAILABLE] busy", "NO [LIMIT] slow down"]}
+    messages, skipped = download(ImapServer({"INBOX": Box({2: Mail(b"two")})}, failures=failures))
+    assert ([raw for _, raw in messages], skipped) == ([b"two"], [])
+    assert delays == [9.5, 2.0, 4.0]
+
+
+def test_persistent_throttling_ends_the_import(delays: list[float]) -> None:
+    """The import fails with the cause instead of skipping messages or waiting for ever."""
+    server = ImapServer({"INBOX": Box({2: Mail(b"two")})}, failures={"FETCH": [THROTTLED] * 100})
+    with pytest.raises(UnreachableError, match="throttling"):
+        download(server)
+    assert sum(delays) <= imap_throttling.TOTAL_WAIT_MAX_S
