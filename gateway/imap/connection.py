@@ -25,15 +25,17 @@ from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import parser
 from mailraft.gateway.imap.grammar.output import Output
 from mailraft.gateway.imap.grammar.reader import CommandReader, LiteralRefusedError
+from mailraft.gateway.imap.grammar.scanner import Piece
 from mailraft.gateway.imap.limits import ConnectionLimit
 from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.mailbox.indexes import Indexes
 from mailraft.gateway.imap.mailbox.recent import Key, Recent
 from mailraft.gateway.imap.mailbox.selected import Selected
 from mailraft.gateway.imap.search.updates import Updates
-from mailraft.gateway.imap.watching import AGAIN_S, Watching
+from mailraft.gateway.imap.watching import RETRY_S, Watching
 from mailraft.gateway.metrics import GatewayMetrics
 from mailraft.gateway.pacing import paced
+from mailraft.gateway.spool import SpoolBudget
 from mailraft.v1 import change_pb2
 
 if TYPE_CHECKING:
@@ -64,6 +66,8 @@ class Shared:
     handlers: dict[type, Handler]
     per_user: ConnectionLimit
     per_address: ConnectionLimit
+    unauthenticated: ConnectionLimit
+    spools: SpoolBudget
     # The keywords in use in each selected mailbox, by incarnation and mailbox.
     keywords: WeakValueDictionary[tuple[str, Key], set[str]] = field(
         default_factory=WeakValueDictionary
@@ -104,6 +108,10 @@ class Connection:
         self._errors = 0
         self._defer_fetch_responses = False
         self._resources = ExitStack()  # Released when the connection ends.
+        self._before_login = self._resources.enter_context(ExitStack())
+        self._deleted = False
+        self._interrupt: asyncio.Timeout | None = None  # Expires to end a wait for the client.
+        self.spool = shared.spools.open()  # Holds the literals of the running APPEND.
         self._login_until_s = time.monotonic() + self.settings.login_timeout_s
 
     @property
@@ -133,7 +141,11 @@ class Connection:
             acquired.enter_context(shared.per_address.acquire(self.address))
             self._resources.enter_context(acquired.pop_all())
         self.account, self.incarnation = account_id, incarnation
+        self._before_login.close()
+        self.mail = shared.mail.for_incarnation(account_id, incarnation)
+        self.updates = Updates(self.mail, self.out)
         self.recent = shared.recent.for_incarnation(incarnation)
+        self._resources.enter_context(shared.watching.watch(account_id, incarnation, self))
 
     def mailbox(self) -> Selected:
         """The open one. Raises BadError without."""
@@ -145,7 +157,7 @@ class Connection:
         """The open one, if it was not opened to be read alone."""
         selected = self.mailbox()
         if selected.read_only:
-            raise NoError("This mailbox is open for reading alone", "READ-ONLY")
+            raise NoError("Mailbox is read-only", "READ-ONLY")
         return selected
 
     def enable_condstore(self) -> None:
@@ -155,37 +167,56 @@ class Connection:
             if self.selected is not None:
                 self.send_highest_modseq()
 
+    def account_deleted(self) -> None:
+        """End the connection with BYE: now if it is idle, or else after the running command."""
+        if self.waiting and not self._deleted and self._interrupt is not None:
+            self._interrupt.reschedule(0)
+        self._deleted = True
+        self.changed.set()
+
     async def run(self, greeting: str) -> None:
-        """Until the client goes, or has to."""
-        self.out.untagged("OK ", greeting)
+        """Serve commands until the client or the server ends the connection."""
         try:
-            while not self.ended:
-                await self.out.flush()
-                await self._one()
-                if self.reader.pending:  # commands sent ahead must not hold up other connections
-                    await self.out.flush()
-                    await asyncio.sleep(0)
-            await self.out.flush()
+            with self._resources:
+                await self._serve(greeting)
         except ByeError as error:
             self.out.untagged("BYE ", error.response_text())
-            await self.out.flush()
         except asyncio.CancelledError:
-            if self.waiting:
-                self.writer.write(b"* BYE The server stops\r\n")
+            if self.waiting and not self.out.compressed:
+                self.writer.write(b"* BYE Server shutting down\r\n")
             raise
-        finally:
-            self._resources.close()
-            self.shared.watching.remove(self.account, self.changed)
+        await self.out.flush()
+
+    async def _serve(self, greeting: str) -> None:
+        try:
+            self._before_login.enter_context(self.shared.unauthenticated.acquire(self.address))
+        except NoError as error:
+            raise ByeError(error.text, error.code) from None
+        self.out.untagged("OK ", greeting)
+        try:
+            async with asyncio.timeout(None) as self._interrupt:
+                while not self.ended:
+                    await self.out.flush()
+                    if self._deleted:
+                        raise ByeError(ACCOUNT_DELETED)
+                    with self.shared.spools.open(self.account) as self.spool:
+                        await self._one()
+                    if self.reader.pending:  # Pipelined commands must not starve other clients.
+                        await self.out.flush()
+                        await asyncio.sleep(0)
+        except TimeoutError:
+            if self._deleted:
+                raise ByeError(ACCOUNT_DELETED) from None
+            raise
 
     async def telling_until(self, said: Awaitable[T], idling: bool) -> T:
-        """Tells news as they come, until the client has said something."""
-        self.shared.watching.add(self.account, self.changed)
+        """Send updates as they occur, until the client's input is complete."""
         done = asyncio.ensure_future(said)
         end_s = time.monotonic() + self.settings.idle_timeout_s
         try:
             while not done.done():
                 if time.monotonic() >= end_s:
-                    raise ByeError("Nothing was said for too long")
+                    raise ByeError("Disconnected for inactivity")
                 await self.out.flush()
                 woken = asyncio.create_task(self.changed.wait())
                 wait_s = min(_SAY_SOMETHING_S, end_s - time.monotonic())
@@ -195,6 +226,8 @@ class Connection:
                     self.waiting = False
                 finally:
                     woken.cancel()
+                if self._deleted:
+                    raise ByeError(ACCOUNT_DELETED)
                 if self.changed.is_set():
                     await self._tell_unasked(idling)
                 elif not done.done():
@@ -218,43 +251,44 @@ class Connection:
         except errors.AccountNotFoundError:
             raise ByeError(ACCOUNT_DELETED) from None
         except MailraftError:
-            asyncio.get_running_loop().call_later(AGAIN_S, self.changed.set)
+            asyncio.get_running_loop().call_later(RETRY_S, self.changed.set)
 
-    async def _read(self) -> list[bytes]:
+    async def _read(self) -> list[Piece]:
         options = self.settings
         most = settings.BEFORE_LOGIN_MAX_BYTES
         if self.notifier is not None:
             await self.telling_until(self.reader.ready(), idling=False)
+        self.waiting = True
         try:
             if not self.account:
                 async with asyncio.timeout(self._login_until_s - time.monotonic()):
                     return await self.reader.command(most, most, most, self._go_on)
-            async with asyncio.timeout(options.idle_timeout_s):
-                return await self.reader.command(
-                    settings.LINE_MAX_BYTES,
-                    settings.LITERALS_MAX_BYTES,
-                    min(settings.APPENDED_MAX_BYTES, 2 * options.message_max_bytes),
-                    self._go_on,
-                )
+            return await self.reader.command(
+                settings.LINE_MAX_BYTES,
+                settings.LITERALS_MAX_BYTES,
+                options.message_max_bytes,
+                self._go_on,
+                spool=self.spool,
+                idle_s=options.idle_timeout_s,
+            )
         except TimeoutError:
-            why = "Nothing was said" if self.account else "Nobody logged in"
-            raise ByeError(f"{why} for too long") from None
+            reason = "Disconnected for inactivity" if self.account else "Login timed out"
+            raise ByeError(reason) from None
 
     async def _go_on(self) -> None:
-        self.out.line("+ Go on")
+        self.out.line("+ Ready for literal data")
         await self.out.flush()
 
     async def _one(self) -> None:
         """Reads a command, does it, and says how it ended."""
         tag = "*"
         try:
-            self.waiting = True
             pieces = await self._read()
             self.waiting = False
             if pieces == [b""]:
                 raise BadError("A command begins with a tag")
             tag = self.tag = parser.tag_of(pieces)
-            command = parser.parse(pieces, self.utf8)
+            command = await parser.parse_paced(pieces, self.utf8)
             del pieces  # of an APPEND it is large
             text = await self._do(command)
         except LiteralRefusedError as error:
@@ -265,7 +299,7 @@ class Connection:
             self._refuse(tag, error)
             self._errors += isinstance(error, BadError)
             if self._errors > settings.ERRORS_MAX:
-                raise ByeError("Too many commands that cannot be understood") from None
+                raise ByeError("Too many invalid commands") from None
         except errors.AccountNotFoundError:
             raise ByeError(ACCOUNT_DELETED) from None
         except MailraftError as error:
@@ -303,6 +337,8 @@ class Connection:
             text = await self._fetch(handler, command)
         else:
             text = await handler(self, command)
+        if self.account and not self.incarnation:
+            self.log_in(self.account, (await self.mail.get_account(self.account)).incarnation)
         if self.selected is not None and not isinstance(command, _READS):
             try:
                 await self.tell_news(not isinstance(command, c.Store) or command.numbers.by_uid)
@@ -311,7 +347,7 @@ class Connection:
                 # other purpose, so it fails.
                 if isinstance(command, c.Noop):
                     raise
-            removes = isinstance(command, c.Expunge) or (
+            removes = isinstance(command, c.Expunge | c.Replace) or (
                 isinstance(command, c.Copy) and command.move
             )
             if removes and "QRESYNC" in self.enabled:  # RFC 7162, 3.2.7 and RFC 6851, 4.4

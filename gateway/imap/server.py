@@ -16,6 +16,7 @@ from mailraft.gateway.imap.settings import ImapSettings
 from mailraft.gateway.imap.watching import Watching
 from mailraft.gateway.logins import Logins
 from mailraft.gateway.metrics import GatewayMetrics
+from mailraft.gateway.spool import SpoolBudget
 
 
 class ImapServer:
@@ -27,6 +28,7 @@ class ImapServer:
         logins: Logins,
         settings: ImapSettings,
         metrics: GatewayMetrics | None = None,
+        spools: SpoolBudget | None = None,
     ) -> None:
         metrics = metrics or GatewayMetrics()
         indexes = Indexes(settings.cache_bytes)
@@ -41,6 +43,10 @@ class ImapServer:
             HANDLERS,
             ConnectionLimit(settings.connections_per_user_max, "connections of this user"),
             ConnectionLimit(settings.connections_per_address_max, "connections from this address"),
+            ConnectionLimit(
+                settings.connections_per_address_max, "pending logins from this address"
+            ),
+            spools or SpoolBudget(),
         )
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -1,62 +1,118 @@
-"""Which connections wait for news of an account (IDLE, NOTIFY)."""
+"""Watches the accounts of logged-in connections for changes and for their deletion."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final, Protocol
 
-from mailraft.client import AsyncClient, MailraftError, ObjectType, WatchList
+from mailraft.client import (
+    AsyncClient,
+    Consistency,
+    MailraftError,
+    ObjectType,
+    WatchList,
+    errors,
+    incarnation_of,
+)
+from mailraft.v1 import change_pb2
 
 log = logging.getLogger(__name__)
 
-AGAIN_S = 5.0
+RETRY_S: Final = 5.0
+
+
+class Watcher(Protocol):
+    """A connection that is logged in."""
+
+    changed: asyncio.Event
+    """Is set whenever the account may have changed."""
+
+    def account_deleted(self) -> None:
+        """Close the connection, because its incarnation of the account no longer exists."""
 
 
 class Watching:
-    """One watch for all connections: accounts come and go while it runs."""
+    """One watch stream for all connections. Accounts are added and removed while it runs."""
 
     def __init__(self, mail: AsyncClient) -> None:
         self._mail = mail
-        self._waiting: dict[str, set[asyncio.Event]] = {}
+        self._watchers: dict[str, dict[str, set[Watcher]]] = {}  # By account and incarnation.
         self._accounts = WatchList()
         self._task: asyncio.Task[None] | None = None
+        self._verifying: dict[tuple[str, str], asyncio.Task[None]] = {}
 
-    def add(self, account: str, event: asyncio.Event) -> None:
-        """Sets the event whenever the account may have changed, from now on."""
-        self._waiting.setdefault(account, set()).add(event)
+    @contextmanager
+    def watch(self, account: str, incarnation: str, watcher: Watcher) -> Iterator[None]:
+        """Report the changes and the deletion of an account until the block ends."""
+        incarnations = self._watchers.setdefault(account, {})
+        incarnations.setdefault(incarnation, set()).add(watcher)
         self._accounts.add(account)
         self._task = self._task or asyncio.create_task(self._follow())
-
-    def remove(self, account: str, event: asyncio.Event) -> None:
-        """It waits no more, if it did."""
-        if waiting := self._waiting.get(account):
-            waiting.discard(event)
-            if not waiting:
-                del self._waiting[account]
+        if len(incarnations) > 1:  # At most one of them exists.
+            for each in incarnations:
+                self._verify(account, each)
+        try:
+            yield
+        finally:
+            incarnations[incarnation].discard(watcher)
+            if not incarnations[incarnation]:
+                del incarnations[incarnation]
+            if not incarnations:
+                del self._watchers[account]
                 self._accounts.remove(account)
 
     async def _follow(self) -> None:
         while True:
             try:
                 async for event in self._mail.watch(self._accounts, types=[ObjectType.MAILBOX]):
-                    # At an end too: who looks finds out that the account is gone, or was restored.
-                    for each in self._waiting.get(event.account_id, ()):
-                        each.set()
-                    if event.HasField("end"):
-                        loop = asyncio.get_running_loop()
-                        loop.call_later(AGAIN_S, self._again, event.account_id)
+                    self._dispatch(event)
             except MailraftError as error:
                 log.warning("the watch for new mail failed: %s", error)
-            await asyncio.sleep(AGAIN_S)
-            for account in self._waiting:
+            await asyncio.sleep(RETRY_S)
+            for account in self._watchers:
                 self._accounts.add(account)
 
-    def _again(self, account: str) -> None:
-        if account in self._waiting:
+    def _dispatch(self, event: change_pb2.WatchResponse) -> None:
+        account, ended = event.account_id, event.HasField("end")
+        for incarnation, watchers in self._watchers.get(account, {}).items():
+            # The event may come from a replica that lags, so it does not prove a deletion.
+            if ended or incarnation_of(event.change.state) != incarnation:
+                self._verify(account, incarnation)
+            for watcher in watchers:
+                watcher.changed.set()
+        if ended:
+            asyncio.get_running_loop().call_later(RETRY_S, self._resubscribe, account)
+
+    def _resubscribe(self, account: str) -> None:
+        if account in self._watchers:
             self._accounts.add(account)
 
+    def _verify(self, account: str, incarnation: str) -> None:
+        key = account, incarnation
+        if key not in self._verifying:
+            self._verifying[key] = asyncio.create_task(self._close_if_deleted(account, incarnation))
+            self._verifying[key].add_done_callback(lambda _: self._verifying.pop(key))
+
+    async def _close_if_deleted(self, account: str, incarnation: str) -> None:
+        mail = self._mail.for_incarnation(account, incarnation)
+        while incarnation in self._watchers.get(account, ()):
+            try:
+                await mail.get_account(account, consistency=Consistency.LINEARIZABLE)
+            except errors.AccountNotFoundError:
+                for watcher in self._watchers.get(account, {}).get(incarnation, ()):
+                    watcher.account_deleted()
+            except MailraftError:
+                await asyncio.sleep(RETRY_S)
+                continue
+            return
+
     async def close(self) -> None:
-        """Ends the watch."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        """Stop the watch."""
+        tasks = [*self._verifying.values(), *([self._task] if self._task else [])]
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)

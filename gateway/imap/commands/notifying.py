@@ -33,8 +33,8 @@ async def _notify(connection: Connection, command: c.Notify) -> str:
 class _EventFilter:
     """Determines which events the client has requested for a mailbox that is not selected."""
 
-    def __init__(self, groups: tuple[c.EventGroup, ...]) -> None:
-        self._groups = [(group, frozenset(group.names)) for group in groups]
+    def __init__(self, groups: tuple[c.EventGroup, ...], current: folders.Folders) -> None:
+        self._groups = [(group, frozenset(map(current.resolve, group.names))) for group in groups]
 
     def events(self, path: str, subscribed: bool) -> frozenset[str]:
         """Return the events of all matching groups, up to the first one that specifies NONE."""
@@ -59,7 +59,11 @@ class _Notifier:
     def __init__(
         self, connection: Connection, groups: tuple[c.EventGroup, ...], current: folders.Folders
     ) -> None:
-        self._connection, self._filter, self._folders = connection, _EventFilter(groups), current
+        self._connection, self._filter, self._folders = (
+            connection,
+            _EventFilter(groups, current),
+            current,
+        )
         self._selected_group = next((it for it in groups if it.kind.startswith("SELECTED")), None)
 
     async def send_initial_status(self) -> None:
@@ -105,14 +109,14 @@ class _Notifier:
                 await self._send_list(new, old_path=old)
         async for parent in paced(parents):
             if parent in before.by_path and (mailbox := self._folders.by_path.get(parent)):
-                has_children = mailbox.id in self._folders.parents
+                has_children = mailbox.id in self._folders.parent_ids
                 await self._send_list(
                     parent, "\\HasChildren" if has_children else "\\HasNoChildren"
                 )
 
     async def _send_subscription_events(self, before: folders.Folders) -> None:
         """Report names that were subscribed or unsubscribed (section 5.5)."""
-        async for path in paced(sorted(_subscriptions(before) ^ _subscriptions(self._folders))):
+        async for path in paced(sorted(before.subscribed ^ self._folders.subscribed)):
             if "SUBSCRIPTIONCHANGE" in self._filter.events(path, subscribed=True):
                 await self._send_list(path)
 
@@ -140,7 +144,7 @@ class _Notifier:
         mailbox = self._folders.by_path.get(path)
         if mailbox is None:
             attributes += ("\\NonExistent",)
-        if path in self._folders.missing or (mailbox is not None and mailbox.subscribed):
+        if path in self._folders.subscribed:
             attributes += ("\\Subscribed",)
         out, utf8 = self._connection.out, self._connection.utf8
         old = b' ("OLDNAME" (%b))' % output.mailbox(old_path, utf8) if old_path else b""
@@ -162,10 +166,6 @@ class _Notifier:
         if items and (connection.selected is None or connection.selected.mailbox_id != mailbox.id):
             await tell_status(connection, path, mailbox, items)
             await connection.out.room()
-
-
-def _subscriptions(among: folders.Folders) -> set[str]:
-    return among.missing | {path for path, it in among.by_path.items() if it.subscribed}
 
 
 HANDLERS: dict[type, Handler] = {c.Notify: _notify}

@@ -48,9 +48,13 @@ def _group(words: Scanner) -> c.EventGroup:
 
 def _validate(group: c.EventGroup) -> None:
     """Reject the combinations that RFC 5465 forbids in sections 5, 6.1 and 8."""
-    if group.events & MESSAGE_EVENTS and not group.events >= {"MESSAGENEW", "MESSAGEEXPUNGE"}:
-        raise BadError("Message events require both MessageNew and MessageExpunge")
-    if group.kind.startswith("SELECTED"):
+    selected = group.kind.startswith("SELECTED")
+    # For other mailboxes, Dovecot accepts any message event alone, and imaptest relies
+    # on that. It is harmless there, because no sequence numbers depend on the events.
+    needs_both = selected and group.events & MESSAGE_EVENTS
+    if needs_both and not group.events >= {"MESSAGENEW", "MESSAGEEXPUNGE"}:
+        raise BadError("These events require both MessageNew and MessageExpunge")
+    if selected:
         if group.events - MESSAGE_EVENTS:
             raise BadError(f"{group.kind} allows only message events")
     elif group.items:
