@@ -71,11 +71,20 @@ def id_of_mail(raw: bytes, *more: str) -> bytes:
     Its time is that of the newest Received field, which mail servers keep while they try. A mail
     without one gets a new id each time.
     """
-    now_s, came_s = time.time(), _received_s(raw[:_HEADER_BYTES])
-    if came_s is None or not now_s - _TRIED_S < came_s < now_s + _AHEAD_S:
+    return id_of_digest(hashlib.sha256(raw).digest(), _received_s(raw[:_HEADER_BYTES]), *more)
+
+
+def id_of_digest(sha256: bytes, time_s: float | None, *more: str) -> bytes:
+    """Return the request id of a message that has this hash and was received at this time.
+
+    The result must never change between releases, because a retry can span an upgrade. It is a new
+    id each time if the time is None or outside the window in which the store remembers requests.
+    """
+    now_s = time.time()
+    if time_s is None or not now_s - _TRIED_S < time_s < now_s + _AHEAD_S:
         return request_ids.next()
-    digest = hashlib.sha256(b"\0".join((hashlib.sha256(raw).digest(), *map(str.encode, more))))
-    return _uuid7(round(came_s * 1000), int.from_bytes(digest.digest()) & ((1 << _RANDOM_BITS) - 1))
+    digest = hashlib.sha256(b"\0".join((sha256, *map(str.encode, more))))
+    return _uuid7(round(time_s * 1000), int.from_bytes(digest.digest()) & ((1 << _RANDOM_BITS) - 1))
 
 
 def _received_s(header: bytes) -> float | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final
 
@@ -10,6 +11,7 @@ READ_BYTES: Final = 64 * 1024
 # For a last word to arrive: so long, and so much of what still comes is thrown away.
 LINGER_S, LINGER_READS = 1.0, 64
 CLOSE_S: Final = 30.0  # for a slow reader to take what is left
+_END_OF_DATA: Final = b"\r\n.\r\n"
 
 
 class ClosedError(Exception):
@@ -21,7 +23,7 @@ class SilentError(ClosedError):
 
 
 class TooLongError(Exception):
-    """The line is longer than it may be. Up to its end it was read, if that was near."""
+    """A line exceeds the limit. The next call returns the line after it."""
 
 
 class Stream:
@@ -32,14 +34,21 @@ class Stream:
     ) -> None:
         self._reader, self._writer, self._idle_s = reader, writer, idle_s
         self._read = bytearray()
+        self._in_long_line = False
 
     async def line(self, max_bytes: int) -> bytes:
         """Without its end, CRLF or LF. Raises ClosedError, TooLongError."""
+        while self._in_long_line:  # its remainder must not be taken for a line of its own
+            end = self._read.find(b"\n")
+            self._in_long_line = end < 0
+            del self._read[: end + 1 or None]
+            if self._in_long_line:
+                await self.more()
         searched = 0
         while (end := self._read.find(b"\n", searched)) < 0:
             searched = len(self._read)
             if searched > max_bytes + READ_BYTES:
-                self._read.clear()
+                self._in_long_line = True
                 raise TooLongError
             await self.more()
         found = bytes(self._read[: end + 1])
@@ -56,29 +65,39 @@ class Stream:
         del self._read[:count]
         return found
 
-    async def skip(self, count: int) -> None:
-        """Read so much and forget it. Raises ClosedError."""
+    async def chunks(self, count: int) -> AsyncIterator[bytes]:
+        """Yield the next `count` bytes as they arrive. Raises ClosedError."""
         while count:
             if not self._read:
                 await self.more()
-            gone = min(count, len(self._read))
-            del self._read[:gone]
-            count -= gone
+            chunk = bytes(self._read[:count])
+            del self._read[:count]
+            count -= len(chunk)
+            yield chunk
 
-    async def until(self, end: bytes, max_bytes: int) -> bytes | None:
-        """What comes before `end`, which is read too; None where that is more than it may be."""
-        found, too_long = bytearray(), False
-        while (at := self._read.find(end)) < 0:
-            kept = len(end) - 1  # it may have begun
-            found += self._read[:-kept]
-            del self._read[:-kept]
-            if len(found) > max_bytes:
-                too_long = True
-                found.clear()
+    async def dot_terminated(self) -> AsyncIterator[bytes]:
+        """Yield the data of SMTP's DATA command without its dot-stuffing. Raises ClosedError.
+
+        Only CRLF ends a line, so a dot after a bare LF cannot end the data (RFC 5321, 4.1.1.4).
+        """
+        # The first line may begin with a dot, or be the last. This CRLF is not part of the data.
+        self._read[:0] = b"\r\n"
+        start = 2
+        while (end := self._read.find(_END_OF_DATA)) < 0:
+            # The tail may be the beginning of the terminator, and a CRLF must stay with its dot.
+            cut = max(len(self._read) - len(_END_OF_DATA), 0)
+            if self._read.endswith(b"\r\n", 0, cut):
+                cut -= 2
+            elif self._read.endswith(b"\r", 0, cut):
+                cut -= 1
+            if cut:
+                yield bytes(self._read[:cut]).replace(b"\r\n.", b"\r\n")[start:]
+                del self._read[:cut]
+                start = 0
             await self.more()
-        found += self._read[:at]
-        del self._read[: at + len(end)]
-        return None if too_long or len(found) > max_bytes else bytes(found)
+        last = bytes(self._read[: end + 2])
+        del self._read[: end + len(_END_OF_DATA)]
+        yield last.replace(b"\r\n.", b"\r\n")[start:]
 
     async def more(self) -> None:
         """Wait for anything. Raises ClosedError."""
@@ -92,10 +111,6 @@ class Stream:
         if not some:
             raise ClosedError
         self._read += some
-
-    def put_back(self, some: bytes) -> None:
-        """It comes first in what is read next."""
-        self._read[:0] = some
 
     async def write(self, text: bytes) -> None:
         """Raises ClosedError where nobody reads it."""

@@ -136,13 +136,13 @@ async def test_a_mail_in_pieces(mail: AsyncClient, port: int) -> None:
         b"BDAT 10\r\n" + MAIL[:10] + b"BDAT %d LAST\r\n" % (len(MAIL) - 10) + MAIL[10:],
     )
     assert [line[:3] for line in answers[-2:]] == [b"250", b"250"]
-    assert await stored(mail, "alice") == [b"Return-Path: <>\r\n" + MAIL]
+    assert await stored(mail, "alice") == [b"Return-Path: <>\r\nDelivered-To: alice\r\n" + MAIL]
 
 
 async def test_an_empty_mail(mail: AsyncClient, port: int) -> None:
     """Its first line is its last."""
     await talk(port, b"LHLO me\r\nMAIL FROM:<>\r\nRCPT TO:<alice>\r\nDATA\r\n.\r\n")
-    assert await stored(mail, "alice") == [b"Return-Path: <>\r\n"]
+    assert await stored(mail, "alice") == [b"Return-Path: <>\r\nDelivered-To: alice\r\n"]
 
 
 async def test_while_no_node_answers_nobody_is_unknown(

@@ -1,0 +1,184 @@
+"""Writes a message that arrived over LMTP to the accounts of its recipients, once for each.
+
+An MTA that has lost the reply sends the message again, possibly to another gateway and with fewer
+recipients. The request id therefore depends only on the sender, the received bytes and the address
+extension. It does not depend on the recipients or on the Delivered-To field.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC
+from email.utils import parsedate_to_datetime
+from typing import Final
+
+from mailraft.client import AsyncClient, Consistency, MailboxRole, Recipient, paths
+from mailraft.client.ids import following_id, id_of_digest
+from mailraft.gateway.addresses import Place
+from mailraft.gateway.special_use import role_of
+from mailraft.gateway.spool import Extent, SpoolBudget, SpooledMessage
+from mailraft.v1 import mailbox_pb2
+from mailraft.wire import errors, limits
+
+DEADLINE_S: Final = 55.0  # an MTA waits longer than this for the reply to a message
+HEADER_MAX_BYTES: Final = 64 * 1024
+# Anyone can choose an address extension. Mail in the other special-use mailboxes would pass for the
+# user's own, or be deleted unread. Junk is open because spam filters add an extension to reach it.
+OPEN_ROLES: Final = frozenset(
+    {MailboxRole.NONE, MailboxRole.INBOX, MailboxRole.JUNK, MailboxRole.ARCHIVE}
+)
+_HEADER_END = re.compile(rb"(?:\A|\n)\r?\n")
+
+Failures = dict[Place, errors.MailraftError]
+
+
+async def deliver(
+    mail: AsyncClient,
+    budget: SpoolBudget,
+    sender: str,
+    trace_fields: bytes,
+    data: Extent,
+    places: Iterable[Place],
+) -> Failures:
+    """Store the trace fields followed by the data. Return the places that failed, and why."""
+    accounts: defaultdict[str, dict[str, None]] = defaultdict(dict)
+    for place in places:
+        accounts[place.folder][place.account_id] = None
+    # These are the bytes from which version 0.4.0 derives its ids, so a retry can span an upgrade.
+    return_path = b"Return-Path: <%b>\r\n" % sender.encode(errors="surrogateescape")
+    identity = SpooledMessage([return_path, data])
+    if len(identity) > limits.CHUNK_BYTES:
+        digest = await asyncio.to_thread(_sha256, identity)
+    else:
+        digest = _sha256(identity)
+    time_s = _stable_time_s(SpooledMessage([data]).read(0, HEADER_MAX_BYTES))
+    failures: Failures = {}
+    for folder, names in accounts.items():
+        request_id = id_of_digest(digest, time_s, folder)
+        failed = await _Delivery(mail, budget, trace_fields, data, request_id).run(names, folder)
+        failures |= {Place(account, folder): error for account, error in failed.items()}
+    return failures
+
+
+def _sha256(message: SpooledMessage) -> bytes:
+    digest = hashlib.sha256()
+    for offset in range(0, len(message), limits.CHUNK_BYTES):
+        digest.update(message.read(offset, limits.CHUNK_BYTES))
+    return digest.digest()
+
+
+def _stable_time_s(head: bytes) -> float | None:
+    """Return a time that is the same in every attempt, if equal bytes imply the same message.
+
+    A Received field tells two submissions of the same text apart, and so does a Message-ID. Without
+    either, a second copy may be a second message, and it has to be stored.
+    """
+    end = _HEADER_END.search(head)
+    header = head[: end.end()] if end else head
+    if received := _field(header, b"Received"):
+        date = received.rpartition(b";")[2]
+    elif _field(header, b"Message-ID"):
+        date = _field(header, b"Date")
+    else:
+        return None
+    try:
+        time = parsedate_to_datetime(date.decode("ascii"))
+        # The local time zone may differ between gateways.
+        return (time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp()
+    except (ValueError, OverflowError):
+        return None
+
+
+def _field(header: bytes, name: bytes) -> bytes:
+    found = re.search(rb"(?im)^%b:(.*+(?:\n[ \t].*+)*+)" % name, header)
+    return found[1].strip() if found else b""
+
+
+class _Delivery:
+    """The delivery of one message under one request id."""
+
+    def __init__(
+        self,
+        mail: AsyncClient,
+        budget: SpoolBudget,
+        trace_fields: bytes,
+        data: Extent,
+        request_id: bytes,
+    ) -> None:
+        self._mail, self._budget, self._request_id = mail, budget, request_id
+        self._message = SpooledMessage([trace_fields, data])
+        # An upload is resumed by its id, which must therefore change with the trace fields.
+        self._upload_id = following_id(request_id, zlib.crc32(trace_fields) or 1)
+        self._failed: dict[str, errors.MailraftError] = {}
+
+    async def run(self, accounts: Iterable[str], folder: str) -> Mapping[str, errors.MailraftError]:
+        """Return the accounts that did not receive the message, and why."""
+        inline: list[Recipient] = []
+        for account in accounts:
+            try:
+                mailboxes = await _find_mailbox(self._mail, account, folder)
+                if len(self._message) <= limits.UPLOAD_ABOVE_BYTES:
+                    inline.append(Recipient(account, mailboxes))
+                else:
+                    await self._upload_and_commit(account, mailboxes)
+            except errors.MailraftError as error:
+                self._failed[account] = error
+        step = limits.RECIPIENTS_PER_DELIVERY_MAX  # aliases may expand to more than one call takes
+        for start in range(0, len(inline), step):
+            async with self._budget.writes:
+                await self._commit(bytes(self._message), inline[start : start + step])
+        return self._failed
+
+    async def _upload_and_commit(self, account: str, mailboxes: Sequence[str]) -> None:
+        # An account that already has the message may not have the quota to upload it again.
+        if await self._mail.wait_committed(account, self._request_id, deadline_s=DEADLINE_S):
+            return
+        async with self._budget.uploads:
+            blob_id = await self._mail.upload(
+                account, self._message.open(), request_id=self._upload_id
+            )
+        await self._commit(b"", [Recipient(account, mailboxes, blob_id=blob_id)])
+
+    async def _commit(self, raw: bytes, to: Sequence[Recipient]) -> None:
+        try:
+            receipt = await self._mail.deliver(
+                raw, to, request_id=self._request_id, deadline_s=DEADLINE_S
+            )
+            failed = receipt.failed
+        except errors.MailraftError as error:
+            failed = {recipient.account_id: error for recipient in to}
+        # The store remembers only requests that succeeded. An account that knows the id has the
+        # message, with another Delivered-To field or in another mailbox.
+        self._failed |= {
+            account: error
+            for account, error in failed.items()
+            if not isinstance(error, errors.RequestIdReusedError)
+        }
+
+
+async def _find_mailbox(mail: AsyncClient, account: str, folder: str) -> Sequence[str]:
+    """Return the id of the mailbox that an address extension names, or none for the INBOX."""
+    if not folder:
+        return ()
+    mailboxes = await mail.list_mailboxes(account, consistency=Consistency.LINEARIZABLE)
+    return await asyncio.to_thread(_choose_mailbox, mailboxes, folder)
+
+
+def _choose_mailbox(mailboxes: Sequence[mailbox_pb2.Mailbox], folder: str) -> Sequence[str]:
+    try:
+        found = paths.find(mailboxes, folder)
+    except (errors.NotFoundError, errors.BadFieldError):
+        return ()
+    by_id = {mailbox.id: mailbox for mailbox in mailboxes}
+    lineage = [found]
+    while parent := by_id.pop(lineage[0].parent_id, None):
+        lineage.insert(0, parent)
+    names = tuple(mailbox.name for mailbox in lineage)
+    # A client may treat "Sent Items" as special even if another mailbox has the role.
+    roles = {role_of(names[:depth]) for depth in (1, 2)} | {int(each.role) for each in lineage}
+    return (found.id,) if roles <= OPEN_ROLES else ()

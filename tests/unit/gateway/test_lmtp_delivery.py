@@ -1,0 +1,237 @@
+"""What LMTP stores: the envelope's header fields, retries, and address extensions."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from email.utils import formatdate
+
+import pytest
+
+from doors import open_door
+from mailraft.client import AsyncClient, Consistency, MailboxRole, errors, id_of_mail
+from mailraft.gateway.addresses import Addresses
+from mailraft.gateway.lmtp import Lmtp
+from mailraft.gateway.spool import MIB, SpoolBudget
+from mailraft.gateway.stream import Stream
+
+TEXT = b"Subject: hello\r\n\r\ntext\r\n"
+LARGE = TEXT + (b"x" * 78 + b"\r\n") * 15_000  # uploaded, because it exceeds 1 MiB
+DELIVERED = b"250 2.0.0 delivered"
+
+
+@pytest.fixture
+async def store(node: str) -> AsyncIterator[AsyncClient]:
+    """A client of a node on which alice and bob have accounts."""
+    async with AsyncClient(node, insecure=True) as client:
+        await client.create_account("bob")
+        yield client
+
+
+@asynccontextmanager
+async def connect(
+    store: AsyncClient, budget: SpoolBudget | None = None
+) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Connect to a new LMTP server, which shares nothing with an earlier one but the store."""
+    async with open_door(Lmtp(store, Addresses(store), "mx", budget or 4).serve) as port:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(b"LHLO client\r\n")
+        await reader.readuntil(b"250 SIZE")
+        await reader.readline()
+        try:
+            yield reader, writer
+        finally:
+            writer.close()
+
+
+async def send(
+    store: AsyncClient,
+    data: bytes,
+    to: Sequence[bytes] = (b"alice",),
+    sender: bytes = b"carol@example.org",
+    budget: SpoolBudget | None = None,
+) -> list[bytes]:
+    """Send a message, and return the last reply for each recipient."""
+    async with connect(store, budget) as (reader, writer), asyncio.timeout(60):
+        writer.write(b"MAIL FROM:<%b> SIZE=%d\r\n" % (sender, len(data)))
+        writer.writelines(b"RCPT TO:<%b>\r\n" % each for each in to)
+        writer.write(b"DATA\r\n%b.\r\n" % data.replace(b"\r\n.", b"\r\n.."))
+        writer.write_eof()
+        return (await reader.read()).splitlines()[-len(to) :]
+
+
+async def stored(store: AsyncClient, account: str = "alice", mailbox: str = "INBOX") -> list[bytes]:
+    """Return the messages of a mailbox."""
+    messages = store.iter_messages(account, mailbox, consistency=Consistency.LINEARIZABLE)
+    return [await store.fetch_body(account, each.id) async for each in messages]
+
+
+def received() -> bytes:
+    """Return the field that an MTA prepends."""
+    return b"Received: by mx id 1;\r\n\t%b\r\n" % formatdate(localtime=True).encode()
+
+
+async def test_the_envelope_is_prepended(store: AsyncClient) -> None:
+    """A sender's own Return-Path does not replace it, and recipients do not see each other."""
+    forged = b"Return-Path: <boss@example.org>\r\n" + TEXT
+    await send(store, forged, [b"alice+shop@example.org"])
+    await send(store, forged, [b"nobody", b"bob"])
+    path = b"Return-Path: <carol@example.org>\r\n"
+    assert await stored(store) == [path + b"Delivered-To: alice+shop@example.org\r\n" + forged]
+    await send(store, TEXT, [b"alice", b"bob"])
+    assert {*await stored(store, "bob")} == {path + b"Delivered-To: bob\r\n" + forged, path + TEXT}
+
+
+async def test_every_sender_is_accepted(store: AsyncClient) -> None:
+    """The sender appears as it was written, except for control characters."""
+    plain = [b'"a<b>"@x', b'"a\\" SIZE=99999999999 "@x', b"list-size=99999999999@x", b"\xe9@x"]
+    senders = {each: each for each in (*plain, b'a"b@x', "é@é".encode(), b"root", b"")}
+    senders |= {b"@relay:a@x": b"a@x", b"a\rX: \0\x1b\xc2\x85@x": b"a?X: ???@x"}
+    for sender in senders:
+        assert await send(store, TEXT, sender=sender) == [DELIVERED], sender
+    template = b"Return-Path: <%b>\r\nDelivered-To: alice\r\n"
+    assert {*await stored(store)} == {template % each + TEXT for each in senders.values()}
+
+
+async def test_a_recipient_cannot_break_a_header_or_a_reply(store: AsyncClient) -> None:
+    """A catch-all accepts any address, and the reply about a forwarding alias quotes it."""
+    await store.set_alias("@example.org", ["alice"])
+    await store.set_alias("@example.net", ["someone@example.com"])
+    await send(store, TEXT, [b'"a\rX: forged"@example.org'])
+    assert all(b"\rX" not in each for each in await stored(store))
+    async with connect(store) as (reader, writer):
+        writer.write(b'MAIL FROM:<>\r\nRCPT TO:<"a\r250 ok\x1b"@example.net>\r\n')
+        await reader.readline()
+        assert (await reader.readline())[:-2].decode().isprintable()
+
+
+@pytest.mark.parametrize("text", [TEXT, LARGE], ids=["small", "large"])
+async def test_a_retry_with_fewer_recipients(store: AsyncClient, text: bytes) -> None:
+    """Another gateway recognizes it, although a second copy would exceed the quota."""
+    data = received() + text
+    await store.update_account("alice", max_bytes=len(data) + 100)
+    assert await send(store, data, [b"alice", b"bob"]) == [DELIVERED] * 2
+    assert await send(store, data, [b"alice"]) == [DELIVERED]
+    assert await send(store, data, [b"bob"]) == [DELIVERED]
+    assert (len(await stored(store)), len(await stored(store, "bob"))) == (1, 1)
+
+
+async def test_an_upload_is_not_taken_for_a_delivery(
+    store: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first attempt fails after its upload, and the retry has other header fields."""
+
+    async def fail(*_: object, **__: object) -> None:
+        raise errors.UnavailableError("down")
+
+    data = received() + LARGE
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "deliver", fail)
+        assert [each[:3] for each in await send(store, data, [b"alice", b"bob"])] == [b"451"] * 2
+    assert await send(store, data) == [DELIVERED]
+    [message] = await stored(store)
+    assert message.endswith(b"Delivered-To: alice\r\n" + data)
+
+
+async def test_a_retry_across_an_upgrade(store: AsyncClient) -> None:
+    """The request id is the one that version 0.4.0 used."""
+    data = received() + TEXT
+    raw = b"Return-Path: <carol@example.org>\r\n" + data
+    await store.deliver(raw, ["alice"], request_id=id_of_mail(raw, ""))
+    assert await send(store, data) == [DELIVERED]
+    assert await stored(store) == [raw]
+
+
+async def test_when_equal_data_is_one_message(store: AsyncClient) -> None:
+    """Without Received it takes a recent Date and a Message-ID. Otherwise both copies are kept."""
+    date, message_id = b"Date: %b\r\n" % formatdate().encode(), b"Message-ID: <1@x>\r\n"
+    for data, copies in (
+        (date + message_id + TEXT, 1),
+        (date + TEXT, 2),
+        (message_id + TEXT, 2),
+        (b"Date: 1 Jan 2001 00:00:00 +0000\r\n" + message_id + TEXT, 2),
+        (TEXT + received(), 2),
+    ):
+        before = len(await stored(store))
+        assert [await send(store, data) for _ in range(2)] == [[DELIVERED]] * 2
+        assert len(await stored(store)) - before == copies, data
+
+
+async def test_different_senders_are_different_messages(store: AsyncClient) -> None:
+    """That holds even if the data has a Return-Path, or the senders look alike in the header."""
+    data = b"Return-Path: <list@x>\r\n" + received() + TEXT
+    for sender in (b"a\1@x", b"a\2@x"):
+        await send(store, data, sender=sender)
+    assert len(await stored(store)) == 2
+
+
+async def test_an_extension_cannot_reach_a_misleading_mailbox(store: AsyncClient) -> None:
+    """Sent, Drafts, Trash and their children are closed by role and by name. Junk is open."""
+    sent = await store.create_mailbox("alice", "Out", role=MailboxRole.SENT)
+    trash = await store.create_mailbox("alice", "Trash", role=MailboxRole.TRASH)
+    junk = await store.create_mailbox("alice", "Spam", role=MailboxRole.JUNK)
+    await store.create_mailbox("alice", "Old", parent_id=trash.id)
+    await store.create_mailbox("alice", "Drafts")
+    closed = [b"sent", b"OUT", sent.id.encode(), b"trash", b"Trash/Old", b"drafts"]
+    for extension in (*closed, b"spam"):
+        assert await send(store, TEXT, [b"alice+" + extension]) == [DELIVERED]
+    assert len(await stored(store)) == len(closed)
+    assert len(await stored(store, mailbox=junk.id)) == 1
+
+
+async def test_a_silent_sender_delays_nobody(store: AsyncClient) -> None:
+    """It holds all of the memory, and there is one slot for writes. Its share is freed later."""
+    budget = SpoolBudget(writes_max=1, memory_max_bytes=1_000)
+    async with connect(store, budget) as (reader, writer):
+        writer.write(b"MAIL FROM:<>\r\nRCPT TO:<bob>\r\nBDAT 1000\r\n%bBDAT 9\r\n" % (b"x" * 1000))
+        await reader.readuntil(b"1000 bytes")
+        assert budget.memory_bytes == 1_000
+        sent = [send(store, data, budget=budget) for data in (TEXT, LARGE, LARGE)]
+        assert await asyncio.gather(*sent) == [[DELIVERED]] * 3
+        writer.write_eof()
+        await reader.read()
+    assert (budget.memory_bytes, budget.total_bytes) == (0, 0)
+    assert sorted(each.partition(b"alice\r\n")[2] for each in await stored(store)) == [
+        TEXT,
+        LARGE,
+        LARGE,
+    ]
+
+
+async def test_a_full_spool_defers_the_message(store: AsyncClient) -> None:
+    """Nothing of it is stored, and the rest of its data is not taken for commands."""
+    replies = await send(store, LARGE, [b"alice", b"bob"], budget=SpoolBudget(total_max_bytes=MIB))
+    assert [each[:9] for each in replies] == [b"452 4.3.1"] * 2
+    assert await stored(store) == []
+
+
+async def test_the_end_of_a_long_line_is_not_a_command(store: AsyncClient) -> None:
+    """The line gets one reply, however long it is."""
+    async with connect(store) as (reader, writer):
+        writer.write(b"x" * 300_000 + b"\r\nNOOP\r\n")
+        writer.write_eof()
+        assert [each[:3] for each in (await reader.read()).splitlines()] == [b"500", b"250"]
+
+
+async def test_dot_stuffing_is_removed_wherever_the_data_is_split() -> None:
+    """Bare CR and LF are data, and what follows the terminator is left for the next command."""
+
+    class Reader:
+        def __init__(self, data: bytes) -> None:
+            self.data = data
+
+        async def read(self, _: int) -> bytes:
+            count = rng.randint(1, 9)
+            chunk, self.data = self.data[:count], self.data[count:]
+            return chunk
+
+    rng = random.Random(29)
+    for _ in range(2_000):
+        atoms = rng.choices([b"\r\n", b".", b"\r", b"\n", b"a"], k=rng.randrange(20))
+        data = b"".join(atoms) + b"\r\n" * bool(atoms)
+        stuffed = (b"\r\n" + data).replace(b"\r\n.", b"\r\n..")[2:]
+        stream = Stream(Reader(stuffed + b".\r\nQUIT\r\n"), None, 60)
+        assert b"".join([each async for each in stream.dot_terminated()]) == data
+        assert await stream.line(100) == b"QUIT"
