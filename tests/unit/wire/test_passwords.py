@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
 import pytest
 
 from mailraft.wire import passwords
+from mailraft.wire.password_schemes import libcrypt
+
+_VECTOR_FILE = Path(__file__).parents[2] / "data/password_hashes.txt"
+VECTORS = [each for each in _VECTOR_FILE.read_text("utf-8").splitlines() if each[0] != "#"]
 
 # Of "geheim", made by `doveadm pw -s SCHEME`.
 OTHERS = [
@@ -55,10 +64,16 @@ def test_a_new_hash_is_never_the_same() -> None:
     [
         ("geheim", "no password hash"),
         ("{PLAIN}geheim", "PLAIN"),
-        ("{MD5-CRYPT}$1$a$b", "MD5-CRYPT"),
+        ("{MD5-CRYPT}$1$a$b", "no password hash"),
+        ("{NTLM}00", "NTLM"),
+        ("$y$jGT$salt$" + "a" * 43, "memory"),
+        ("$y$j9T/z$salt$" + "a" * 43, "supported format"),
+        ("$7$zU..../....salt$" + "a" * 43, "memory"),
+        ("{PBKDF2}$1$salt$2000000$" + "a" * 40, "rounds"),
+        ("{SCRAM-SHA-1}2000000,AAAA,AAAA,AAAA", "rounds"),
         ("{SSHA}" + "A" * 27 + "=", "no SSHA hash"),
         ("{SHA}AAAA", "no SHA hash"),
-        ("$6$rounds=200000$salt$" + "a" * 86, "rounds"),
+        ("$6$rounds=2000000$salt$" + "a" * 86, "rounds"),
         ("$2y$31$" + "a" * 53, "cost"),
         ("$argon2id$v=19$m=99999999,t=2,p=1$c2FsdHNhbHQ$aGFzaA", "memory"),
     ],
@@ -74,3 +89,61 @@ def test_a_password_has_a_length(password: str) -> None:
     """None is empty."""
     with pytest.raises(ValueError, match="1 to 1024 bytes"):
         passwords.hashed(password)
+
+
+@pytest.mark.parametrize("field", VECTORS, ids=lambda field: field[:20])
+def test_every_scheme_of_dovecot_is_verified(field: str) -> None:
+    """A damaged copy of a hash is refused or does not match, and is never quoted in an error."""
+    stored = passwords.from_dovecot(field, "bob@example.org")
+    assert passwords.matches(stored, "geheim")
+    assert not passwords.matches(stored, "Geheim")
+    assert not passwords.matches(stored, "geheim\0x")
+    if not field.startswith(("{PLAIN", "{CLEAR", "{SCRAM")):
+        try:
+            outcome = str(passwords.matches(passwords.from_dovecot(field[:-4], "bob"), "geheim"))
+        except ValueError as error:
+            outcome = str(error)
+        assert outcome != "True"
+        assert field[-12:-4] not in outcome
+
+
+@pytest.mark.skipif(not shutil.which("doveadm"), reason="Dovecot is not installed")
+@pytest.mark.parametrize("scheme", ["PLAIN-MD4", "CRAM-MD5", "OTP", "SCRAM-SHA-256", "MD5-CRYPT"])
+def test_doveadm_agrees_at_block_boundaries(scheme: str) -> None:
+    """The padding of MD4 and the key handling of HMAC depend on the password's length."""
+    for length in (2, 55, 56, 64, 65, 130):
+        password = "ä" + "x" * (length - 2)
+        command = ["doveadm", "-c", os.devnull, "pw", "-s", scheme, "-p", password]
+        stored = subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+        assert passwords.matches(stored, password)
+
+
+def test_levels_of_schemes() -> None:
+    """Level 3 covers exactly the forms that release 0.4.0 verifies."""
+    assert {passwords.required_level(each) for each in OTHERS} == {3}
+    newer = [
+        "{SHA256}" + "0" * 64,
+        "{MD5-CRYPT}" + OTHERS[2].partition("}")[2],
+        "$6$rounds=100001$salt$" + "a" * 86,
+        *(each for each in VECTORS if each.startswith(("$", "{SHA512-CRYPT.", "{MD5", "{SCRAM"))),
+    ]
+    assert {passwords.required_level(each) for each in newer} == {4}
+
+
+def test_only_a_fully_verified_password_is_rehashed() -> None:
+    """DES and bcrypt also accept a password that has a typing error near its end."""
+    des = next(each for each in VECTORS if each.startswith("{DES-CRYPT}"))
+    assert passwords.needs_rehash(des, "geheim")
+    assert not passwords.needs_rehash(des, "8 or more")
+    assert passwords.needs_rehash(OTHERS[1], "geheim")
+    assert not passwords.needs_rehash(OTHERS[1], "x" * 72)
+    assert not passwords.needs_rehash(passwords.hashed("geheim"), "geheim")
+
+
+def test_a_host_without_libxcrypt(monkeypatch: pytest.MonkeyPatch) -> None:
+    """SHA-crypt still works, and other methods are refused with the cause."""
+    monkeypatch.setattr(libcrypt, "_load", lambda: None)
+    for stored in (each for each in VECTORS if each.startswith("{SHA") and "-CRYPT" in each):
+        assert passwords.matches(stored, "geheim")
+    with pytest.raises(ValueError, match="libxcrypt"):
+        passwords.check_of(next(each for each in VECTORS if each.startswith("$y$")))

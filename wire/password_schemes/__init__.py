@@ -1,0 +1,1 @@
+"""Verifiers for Dovecot's password schemes. `mailraft.wire.passwords` selects among them."""

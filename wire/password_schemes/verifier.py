@@ -1,0 +1,31 @@
+"""The result of parsing a password hash."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+
+class Verifier(NamedTuple):
+    """A parsed hash."""
+
+    verify: Callable[[bytes], bool]
+    # Whether the hash should be replaced by Argon2id at the next login.
+    weak: bool = True
+    # Whether nodes at feature level 3 can verify the hash.
+    in_level_3: bool = False
+    # Whether a match proves that every byte of this password is right. Some schemes ignore a part.
+    covers: Callable[[bytes], bool] = lambda password: b"\0" not in password
+    # Why no password can match. Level 3 stored such hashes, so a restore must still accept them.
+    defect: str = ""
+
+
+def defective(reason: str) -> Verifier:
+    """Return the verifier of a damaged hash, which matches no password."""
+    return Verifier(lambda _: False, in_level_3=True, defect=reason)
+
+
+def check_cost(name: str, value: int, minimum: int, maximum: int) -> None:
+    """Reject a cost parameter that is out of range: anybody can make a node compute the hash."""
+    if not minimum <= value <= maximum:
+        raise ValueError(f"the hash has {name} {value}, but {minimum} to {maximum} is allowed")
