@@ -7,8 +7,17 @@ from typing import Any, Unpack
 
 from mailraft.client import calls
 from mailraft.client.aio.base import Base
-from mailraft.client.options import ReadArgs, WriteArgs
+from mailraft.client.options import Consistency, ReadArgs, WriteArgs
 from mailraft.v1 import cluster_pb2, common_pb2, login_pb2
+
+
+def _fresh(args: ReadArgs) -> ReadArgs:
+    """Default to LINEARIZABLE: a password change leaves the state as it is, so a session read
+    could miss the caller's own change.
+    """
+    if args.keys() - {"deadline_s"}:
+        return args
+    return {**args, "consistency": Consistency.LINEARIZABLE}
 
 
 class Logins(Base):
@@ -37,18 +46,36 @@ class Logins(Base):
     async def list_passwords(
         self, account_id: str, **args: Unpack[ReadArgs]
     ) -> Sequence[login_pb2.Password]:
-        """Their names and times; no hash ever leaves the store."""
+        """Return the names and creation times of the passwords, without their hashes."""
         request = login_pb2.ListPasswordsRequest(account_id=account_id)
-        reply: login_pb2.ListPasswordsResponse = await self._read(request, args)
+        reply: login_pb2.ListPasswordsResponse = await self._read(request, _fresh(args))
         return reply.passwords
+
+    async def export_passwords(self, account_id: str, **args: Unpack[ReadArgs]) -> dict[str, str]:
+        """Return the hash of each password by its name. This needs an operator's certificate."""
+        request = login_pb2.ExportPasswordsRequest(account_id=account_id)
+        reply: login_pb2.ExportPasswordsResponse = await self._read(request, _fresh(args))
+        return dict(reply.hashes)
 
     async def check_password(
         self, account_id: str, password: str, *, deadline_s: float | None = None
     ) -> str:
         """The name of the password that this is. Raises LoginFailedError, OverloadedError."""
-        request = login_pb2.CheckPasswordRequest(account_id=account_id, password=password)
-        reply: login_pb2.CheckPasswordResponse = await self._of_name(request, deadline_s)
+        reply = await self.verify_login(account_id, password, deadline_s=deadline_s)
         return reply.name
+
+    async def verify_login(
+        self, account_id: str, password: str, *, deadline_s: float | None = None
+    ) -> login_pb2.CheckPasswordResponse:
+        """Like check_password, but also return the state of the account that has the password.
+
+        The state is empty if the node is older than 0.5.0.
+        """
+        request = login_pb2.CheckPasswordRequest(account_id=account_id, password=password)
+        if guard := self._guard_of(account_id):
+            request.read_options.incarnation = guard.incarnation
+        reply: login_pb2.CheckPasswordResponse = await self._of_name(request, deadline_s)
+        return reply
 
     async def set_alias(self, name: str, targets: Sequence[str], **args: Unpack[WriteArgs]) -> None:
         """Sets what a name stands for: accounts, other aliases, or addresses elsewhere.

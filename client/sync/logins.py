@@ -9,9 +9,18 @@ from collections.abc import Generator, Sequence
 from typing import Any, Unpack
 
 from mailraft.client import calls
-from mailraft.client.options import ReadArgs, WriteArgs
+from mailraft.client.options import Consistency, ReadArgs, WriteArgs
 from mailraft.client.sync.base import Base
 from mailraft.v1 import cluster_pb2, common_pb2, login_pb2
+
+
+def _fresh(args: ReadArgs) -> ReadArgs:
+    """Default to LINEARIZABLE: a password change leaves the state as it is, so a session read
+    could miss the caller's own change.
+    """
+    if args.keys() - {"deadline_s"}:
+        return args
+    return {**args, "consistency": Consistency.LINEARIZABLE}
 
 
 class Logins(Base):
@@ -38,18 +47,36 @@ class Logins(Base):
     def list_passwords(
         self, account_id: str, **args: Unpack[ReadArgs]
     ) -> Sequence[login_pb2.Password]:
-        """Their names and times; no hash ever leaves the store."""
+        """Return the names and creation times of the passwords, without their hashes."""
         request = login_pb2.ListPasswordsRequest(account_id=account_id)
-        reply: login_pb2.ListPasswordsResponse = self._read(request, args)
+        reply: login_pb2.ListPasswordsResponse = self._read(request, _fresh(args))
         return reply.passwords
+
+    def export_passwords(self, account_id: str, **args: Unpack[ReadArgs]) -> dict[str, str]:
+        """Return the hash of each password by its name. This needs an operator's certificate."""
+        request = login_pb2.ExportPasswordsRequest(account_id=account_id)
+        reply: login_pb2.ExportPasswordsResponse = self._read(request, _fresh(args))
+        return dict(reply.hashes)
 
     def check_password(
         self, account_id: str, password: str, *, deadline_s: float | None = None
     ) -> str:
         """The name of the password that this is. Raises LoginFailedError, OverloadedError."""
-        request = login_pb2.CheckPasswordRequest(account_id=account_id, password=password)
-        reply: login_pb2.CheckPasswordResponse = self._of_name(request, deadline_s)
+        reply = self.verify_login(account_id, password, deadline_s=deadline_s)
         return reply.name
+
+    def verify_login(
+        self, account_id: str, password: str, *, deadline_s: float | None = None
+    ) -> login_pb2.CheckPasswordResponse:
+        """Like check_password, but also return the state of the account that has the password.
+
+        The state is empty if the node is older than 0.5.0.
+        """
+        request = login_pb2.CheckPasswordRequest(account_id=account_id, password=password)
+        if guard := self._guard_of(account_id):
+            request.read_options.incarnation = guard.incarnation
+        reply: login_pb2.CheckPasswordResponse = self._of_name(request, deadline_s)
+        return reply
 
     def set_alias(self, name: str, targets: Sequence[str], **args: Unpack[WriteArgs]) -> None:
         """Sets what a name stands for: accounts, other aliases, or addresses elsewhere.

@@ -97,6 +97,7 @@ def services_of(node: Node, maps: Maps, version: str, stopping: asyncio.Event) -
             logins.SetPassword,
             logins.DeletePassword,
             logins.ListPasswords,
+            logins.ExportPasswords,
             logins.PasswordChecks().CheckPassword,
             logins.SetAlias,
             logins.DeleteAlias,

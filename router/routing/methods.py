@@ -95,6 +95,7 @@ _LOGIN = {
     "SetPassword": (Route.WRITE, _SHORT),
     "DeletePassword": (Route.WRITE, _SHORT),
     "ListPasswords": (Route.READ, _SHORT),
+    "ExportPasswords": (Route.READ, _SHORT),
     "CheckPassword": (Route.READ, _LONG),  # others may be checked before it
     "SetAlias": (Route.WRITE, _SHORT),
     "DeleteAlias": (Route.WRITE, _SHORT),

@@ -27,8 +27,15 @@ def set_password(context: Context, command: command_pb2.SetPassword) -> command_
     if len(command.hash.encode()) > rules.PASSWORD_HASH_MAX_BYTES:
         raise bad_field(f"hash: at most {rules.PASSWORD_HASH_MAX_BYTES} bytes")
     key = keys.password(account.prefix, name)
-    known = txn.get(key) is not None
-    if not command.hash:
+    stored = txn.get(key)
+    known = stored is not None
+    if command.if_hash:
+        # A rehash must not undo a change or a deletion that was committed since the login.
+        record = record_pb2.PasswordRecord.FromString(stored or b"")
+        if record.hash == command.if_hash:
+            record.hash = command.hash
+            txn.put(key, record)
+    elif not command.hash:
         if not known:
             raise Refused(error_pb2.ERROR_REASON_PASSWORD_NOT_FOUND, "no password of that name")
         txn.delete(key)

@@ -5,23 +5,30 @@ from __future__ import annotations
 import asyncio
 import hmac
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import TypeVar
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.interfaces import View
-from mailraft.node.mailstore.queries import logins
+from mailraft.node.mailstore.accounts import incarnations
+from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import read_levels, validate
+from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import Call, ReplyRoom
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import common_pb2
 from mailraft.v1 import login_pb2 as pb
-from mailraft.wire import errors, limits, passwords, tokens
+from mailraft.wire import errors, feature_levels, limits, passwords, tokens
 
 # A check takes a core for 30 ms and more, and memory: one at a time, and few that wait.
 CHECKS_WAITING_MAX = 64
 # Phones and webmail log in again and again: what matched is not computed again for so long.
 MATCHED_S, MATCHED_MAX = 600.0, 50_000
+# A login waits at most this long for its rehash to be committed.
+REHASH_TIMEOUT_S = 2.0
+_T = TypeVar("_T")
 _ORDERED = common_pb2.CONSISTENCY_LINEARIZABLE
 
 
@@ -30,9 +37,16 @@ async def SetPassword(request: pb.SetPasswordRequest, call: Call) -> pb.SetPassw
     validate.size(request.name, "name", limits.PASSWORD_NAME_MAX_BYTES, least=0)
     validate.size(request.hash, "hash", limits.PASSWORD_HASH_MAX_BYTES)
     try:
-        passwords.check_of(request.hash)
+        needed = passwords.required_level(request.hash)
     except ValueError as error:
         raise validate.bad("hash", str(error)) from None
+    enabled = call.node.cluster.feature_level
+    if needed > max(enabled, feature_levels.LOGINS):  # The command itself is gated at LOGINS.
+        raise errors.FeatureNotEnabledError(
+            f"this password scheme needs feature level {needed}, and the cluster is at {enabled}: "
+            f"upgrade every node to {feature_levels.version_of(needed)}, then run "
+            "`mailraft upgrade finalize`"
+        )
     action = command_pb2.SetPassword(
         account_id=request.account_id, name=request.name, hash=request.hash
     )
@@ -60,13 +74,22 @@ async def ListPasswords(request: pb.ListPasswordsRequest, call: Call) -> pb.List
     )
 
 
+async def ExportPasswords(
+    request: pb.ExportPasswordsRequest, call: Call
+) -> pb.ExportPasswordsResponse:
+    validate.account_id(request.account_id)
+    at = await read_levels.read(request.account_id, request.read_options, call)
+    hashes = {name: each.hash for name, each in logins.passwords(at.view, request.account_id)}
+    return pb.ExportPasswordsResponse(state=at.state, served=at.served, hashes=hashes)
+
+
 class PasswordChecks:
-    """CheckPassword. Bounded: whoever asks may know no password at all."""
+    """Serves CheckPassword. The work is bounded, because strangers can cause these calls."""
 
     def __init__(self) -> None:
-        self._turn, self._waiting = asyncio.Lock(), 0
-        # What is checked where there is no account: as long as where there is one.
-        self._nobodys = passwords.hashed(secrets.token_urlsafe())
+        self._lock, self._waiting = asyncio.Lock(), 0
+        # This hash is verified for an unknown account, so that the refusal takes as long.
+        self._dummy_hash = passwords.hashed(secrets.token_urlsafe())
         self._matched = _Matched()
 
     async def CheckPassword(
@@ -75,24 +98,60 @@ class PasswordChecks:
         validate.account_id(request.account_id)
         validate.size(request.password, "password", passwords.PASSWORD_MAX_BYTES)
         view, served = await _read(request, call)
-        known = [(name, each.hash) for name, each in logins.passwords(view, request.account_id)]
-        for each, stored in known:
-            if self._matched.has(stored, request.password, call.node.now_s()):
-                return pb.CheckPasswordResponse(served=served, name=each)
+        if incarnation := request.read_options.incarnation:
+            incarnations.check(view, request.account_id, validate.incarnation(incarnation))
+        hashes = {name: each.hash for name, each in logins.passwords(view, request.account_id)}
+        if not hashes:
+            await self._compute(passwords.matches, self._dummy_hash, request.password)
+            raise errors.LoginFailedError
+        # The state is read before the next await, so it belongs to the same account as the hashes.
+        state = convert.state_token(queries.account(view, request.account_id))
+        name = await self._verify(hashes, request.password, call)
+        # The login has succeeded in any case, and the next one repeats a failed rehash.
+        with suppress(errors.MailraftError):
+            await self._rehash(request, name, hashes[name], call)
+        return pb.CheckPasswordResponse(served=served, name=name, state=state)
+
+    async def _verify(self, hashes: Mapping[str, str], password: str, call: Call) -> str:
+        """Return the name of the matching password. Raises LoginFailedError."""
+        for cached, stored in hashes.items():
+            if self._matched.has(stored, password, call.node.now_s()):
+                return cached
+        name = await self._compute(_find_match, hashes, password)
+        if name is None:
+            raise errors.LoginFailedError
+        self._matched.add(hashes[name], password)
+        return name
+
+    async def _rehash(
+        self, request: pb.CheckPasswordRequest, name: str, stored: str, call: Call
+    ) -> None:
+        """Replace a weak hash by Argon2id, unless the password has been changed meanwhile."""
+        enabled = call.node.cluster.feature_level >= feature_levels.PASSWORD_SCHEMES
+        if not enabled or not passwords.needs_rehash(stored, request.password):
+            return
+        replica = mutations.leader(request.account_id, call)
+        new_hash = await self._compute(passwords.hashed, request.password)
+        action = command_pb2.SetPassword(
+            account_id=request.account_id, name=name, hash=new_hash, if_hash=stored
+        )
+        now_s = call.node.now_s()
+        # Half of the remaining time is left for the response to the login.
+        timeout_s = min(REHASH_TIMEOUT_S, (call.deadline_s - now_s) / 2)
+        command = command_pb2.Command(set_password=action)
+        await mutations.propose(replica, command, replace(call, deadline_s=now_s + timeout_s))
+        self._matched.add(new_hash, request.password)
+
+    async def _compute(self, function: Callable[..., _T], *arguments: object) -> _T:
+        """Run one hash computation at a time in a thread. Raises OverloadedError."""
         if self._waiting >= CHECKS_WAITING_MAX:
             raise errors.OverloadedError(f"{self._waiting} passwords wait to be checked")
         self._waiting += 1
         try:
-            async with self._turn:
-                name = await asyncio.to_thread(
-                    _matching, known or [("", self._nobodys)], request.password
-                )
+            async with self._lock:
+                return await asyncio.to_thread(function, *arguments)
         finally:
             self._waiting -= 1
-        if name is None or not known:
-            raise errors.LoginFailedError
-        self._matched.add(dict(known)[name], request.password)
-        return pb.CheckPasswordResponse(served=served, name=name)
 
 
 class _Matched:
@@ -118,8 +177,22 @@ class _Matched:
         return hmac.digest(self._key, f"{len(stored)} {stored}{password}".encode(), "sha256")
 
 
-def _matching(known: Sequence[tuple[str, str]], password: str) -> str | None:
-    return next((name for name, stored in known if passwords.matches(stored, password)), None)
+def _find_match(hashes: Mapping[str, str], password: str) -> str | None:
+    """Return the name of the matching hash, or None.
+
+    Raises UnavailableError if none matches and this node cannot verify one of them, for example
+    because it lacks libxcrypt: the user must not be told that the password is wrong.
+    """
+    failure = None
+    for name, stored in hashes.items():
+        try:
+            if passwords.matches(stored, password):
+                return name
+        except ValueError as error:
+            failure = error
+    if failure is not None:
+        raise errors.UnavailableError(f"this node cannot verify a stored password: {failure}")
+    return None
 
 
 async def SetAlias(request: pb.SetAliasRequest, call: Call) -> pb.SetAliasResponse:

@@ -25,13 +25,15 @@ _sym_db = _symbol_database.Default()
 from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17mailraft/v1/login.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\"1\n\x08Password\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x17\n\x0f\x63reated_time_ms\x18\x02 \x01(\x03\"?\n\x05\x41lias\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07targets\x18\x02 \x03(\t\x12\x17\n\x0f\x63reated_time_ms\x18\x03 \x01(\x03\"\x8a\x01\n\x12SetPasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0c\n\x04name\x18\x04 \x01(\t\x12\x0c\n\x04hash\x18\x05 \x01(\t\"I\n\x13SetPasswordResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"\x7f\n\x15\x44\x65letePasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0c\n\x04name\x18\x04 \x01(\t\"L\n\x16\x44\x65letePasswordResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"Z\n\x14ListPasswordsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"u\n\x15ListPasswordsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12(\n\tpasswords\x18\x03 \x03(\x0b\x32\x15.mailraft.v1.Password\"l\n\x14\x43heckPasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x10\n\x08password\x18\x03 \x01(\t\"J\n\x15\x43heckPasswordResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x0c\n\x04name\x18\x02 \x01(\t\"|\n\x0fSetAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0f\n\x07targets\x18\x04 \x03(\t\"7\n\x10SetAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\"n\n\x12\x44\x65leteAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\":\n\x13\x44\x65leteAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\"U\n\x0fGetAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"Z\n\x10GetAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\x12!\n\x05\x61lias\x18\x02 \x01(\x0b\x32\x12.mailraft.v1.Alias\"z\n\x12ListAliasesRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"x\n\x13ListAliasesResponse\x12#\n\x07\x61liases\x18\x01 \x03(\x0b\x32\x12.mailraft.v1.Alias\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t2\xa1\x05\n\x0cLoginService\x12P\n\x0bSetPassword\x12\x1f.mailraft.v1.SetPasswordRequest\x1a .mailraft.v1.SetPasswordResponse\x12Y\n\x0e\x44\x65letePassword\x12\".mailraft.v1.DeletePasswordRequest\x1a#.mailraft.v1.DeletePasswordResponse\x12V\n\rListPasswords\x12!.mailraft.v1.ListPasswordsRequest\x1a\".mailraft.v1.ListPasswordsResponse\x12V\n\rCheckPassword\x12!.mailraft.v1.CheckPasswordRequest\x1a\".mailraft.v1.CheckPasswordResponse\x12G\n\x08SetAlias\x12\x1c.mailraft.v1.SetAliasRequest\x1a\x1d.mailraft.v1.SetAliasResponse\x12P\n\x0b\x44\x65leteAlias\x12\x1f.mailraft.v1.DeleteAliasRequest\x1a .mailraft.v1.DeleteAliasResponse\x12G\n\x08GetAlias\x12\x1c.mailraft.v1.GetAliasRequest\x1a\x1d.mailraft.v1.GetAliasResponse\x12P\n\x0bListAliases\x12\x1f.mailraft.v1.ListAliasesRequest\x1a .mailraft.v1.ListAliasesResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17mailraft/v1/login.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\"1\n\x08Password\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x17\n\x0f\x63reated_time_ms\x18\x02 \x01(\x03\"?\n\x05\x41lias\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07targets\x18\x02 \x03(\t\x12\x17\n\x0f\x63reated_time_ms\x18\x03 \x01(\x03\"\x8a\x01\n\x12SetPasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0c\n\x04name\x18\x04 \x01(\t\x12\x0c\n\x04hash\x18\x05 \x01(\t\"I\n\x13SetPasswordResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"\x7f\n\x15\x44\x65letePasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0c\n\x04name\x18\x04 \x01(\t\"L\n\x16\x44\x65letePasswordResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"Z\n\x14ListPasswordsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"u\n\x15ListPasswordsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12(\n\tpasswords\x18\x03 \x03(\x0b\x32\x15.mailraft.v1.Password\"\\\n\x16\x45xportPasswordsRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"\xbe\x01\n\x17\x45xportPasswordsResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12@\n\x06hashes\x18\x03 \x03(\x0b\x32\x30.mailraft.v1.ExportPasswordsResponse.HashesEntry\x1a-\n\x0bHashesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"l\n\x14\x43heckPasswordRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x10\n\x08password\x18\x03 \x01(\t\"Y\n\x15\x43heckPasswordResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05state\x18\x03 \x01(\t\"|\n\x0fSetAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x0f\n\x07targets\x18\x04 \x03(\t\"7\n\x10SetAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\"n\n\x12\x44\x65leteAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\":\n\x13\x44\x65leteAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\"U\n\x0fGetAliasRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"Z\n\x10GetAliasResponse\x12#\n\x06served\x18\x01 \x01(\x0b\x32\x13.mailraft.v1.Served\x12!\n\x05\x61lias\x18\x02 \x01(\x0b\x32\x12.mailraft.v1.Alias\"z\n\x12ListAliasesRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"x\n\x13ListAliasesResponse\x12#\n\x07\x61liases\x18\x01 \x03(\x0b\x32\x12.mailraft.v1.Alias\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t2\xff\x05\n\x0cLoginService\x12P\n\x0bSetPassword\x12\x1f.mailraft.v1.SetPasswordRequest\x1a .mailraft.v1.SetPasswordResponse\x12Y\n\x0e\x44\x65letePassword\x12\".mailraft.v1.DeletePasswordRequest\x1a#.mailraft.v1.DeletePasswordResponse\x12V\n\rListPasswords\x12!.mailraft.v1.ListPasswordsRequest\x1a\".mailraft.v1.ListPasswordsResponse\x12\\\n\x0f\x45xportPasswords\x12#.mailraft.v1.ExportPasswordsRequest\x1a$.mailraft.v1.ExportPasswordsResponse\x12V\n\rCheckPassword\x12!.mailraft.v1.CheckPasswordRequest\x1a\".mailraft.v1.CheckPasswordResponse\x12G\n\x08SetAlias\x12\x1c.mailraft.v1.SetAliasRequest\x1a\x1d.mailraft.v1.SetAliasResponse\x12P\n\x0b\x44\x65leteAlias\x12\x1f.mailraft.v1.DeleteAliasRequest\x1a .mailraft.v1.DeleteAliasResponse\x12G\n\x08GetAlias\x12\x1c.mailraft.v1.GetAliasRequest\x1a\x1d.mailraft.v1.GetAliasResponse\x12P\n\x0bListAliases\x12\x1f.mailraft.v1.ListAliasesRequest\x1a .mailraft.v1.ListAliasesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.v1.login_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_EXPORTPASSWORDSRESPONSE_HASHESENTRY']._loaded_options = None
+  _globals['_EXPORTPASSWORDSRESPONSE_HASHESENTRY']._serialized_options = b'8\001'
   _globals['_PASSWORD']._serialized_start=66
   _globals['_PASSWORD']._serialized_end=115
   _globals['_ALIAS']._serialized_start=117
@@ -48,26 +50,32 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTPASSWORDSREQUEST']._serialized_end=695
   _globals['_LISTPASSWORDSRESPONSE']._serialized_start=697
   _globals['_LISTPASSWORDSRESPONSE']._serialized_end=814
-  _globals['_CHECKPASSWORDREQUEST']._serialized_start=816
-  _globals['_CHECKPASSWORDREQUEST']._serialized_end=924
-  _globals['_CHECKPASSWORDRESPONSE']._serialized_start=926
-  _globals['_CHECKPASSWORDRESPONSE']._serialized_end=1000
-  _globals['_SETALIASREQUEST']._serialized_start=1002
-  _globals['_SETALIASREQUEST']._serialized_end=1126
-  _globals['_SETALIASRESPONSE']._serialized_start=1128
-  _globals['_SETALIASRESPONSE']._serialized_end=1183
-  _globals['_DELETEALIASREQUEST']._serialized_start=1185
-  _globals['_DELETEALIASREQUEST']._serialized_end=1295
-  _globals['_DELETEALIASRESPONSE']._serialized_start=1297
-  _globals['_DELETEALIASRESPONSE']._serialized_end=1355
-  _globals['_GETALIASREQUEST']._serialized_start=1357
-  _globals['_GETALIASREQUEST']._serialized_end=1442
-  _globals['_GETALIASRESPONSE']._serialized_start=1444
-  _globals['_GETALIASRESPONSE']._serialized_end=1534
-  _globals['_LISTALIASESREQUEST']._serialized_start=1536
-  _globals['_LISTALIASESREQUEST']._serialized_end=1658
-  _globals['_LISTALIASESRESPONSE']._serialized_start=1660
-  _globals['_LISTALIASESRESPONSE']._serialized_end=1780
-  _globals['_LOGINSERVICE']._serialized_start=1783
-  _globals['_LOGINSERVICE']._serialized_end=2456
+  _globals['_EXPORTPASSWORDSREQUEST']._serialized_start=816
+  _globals['_EXPORTPASSWORDSREQUEST']._serialized_end=908
+  _globals['_EXPORTPASSWORDSRESPONSE']._serialized_start=911
+  _globals['_EXPORTPASSWORDSRESPONSE']._serialized_end=1101
+  _globals['_EXPORTPASSWORDSRESPONSE_HASHESENTRY']._serialized_start=1056
+  _globals['_EXPORTPASSWORDSRESPONSE_HASHESENTRY']._serialized_end=1101
+  _globals['_CHECKPASSWORDREQUEST']._serialized_start=1103
+  _globals['_CHECKPASSWORDREQUEST']._serialized_end=1211
+  _globals['_CHECKPASSWORDRESPONSE']._serialized_start=1213
+  _globals['_CHECKPASSWORDRESPONSE']._serialized_end=1302
+  _globals['_SETALIASREQUEST']._serialized_start=1304
+  _globals['_SETALIASREQUEST']._serialized_end=1428
+  _globals['_SETALIASRESPONSE']._serialized_start=1430
+  _globals['_SETALIASRESPONSE']._serialized_end=1485
+  _globals['_DELETEALIASREQUEST']._serialized_start=1487
+  _globals['_DELETEALIASREQUEST']._serialized_end=1597
+  _globals['_DELETEALIASRESPONSE']._serialized_start=1599
+  _globals['_DELETEALIASRESPONSE']._serialized_end=1657
+  _globals['_GETALIASREQUEST']._serialized_start=1659
+  _globals['_GETALIASREQUEST']._serialized_end=1744
+  _globals['_GETALIASRESPONSE']._serialized_start=1746
+  _globals['_GETALIASRESPONSE']._serialized_end=1836
+  _globals['_LISTALIASESREQUEST']._serialized_start=1838
+  _globals['_LISTALIASESREQUEST']._serialized_end=1960
+  _globals['_LISTALIASESRESPONSE']._serialized_start=1962
+  _globals['_LISTALIASESRESPONSE']._serialized_end=2082
+  _globals['_LOGINSERVICE']._serialized_start=2085
+  _globals['_LOGINSERVICE']._serialized_end=2852
 # @@protoc_insertion_point(module_scope)

@@ -23,7 +23,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Password(_message.Message):
-    """A password of an account. Its hash is in no reply."""
+    """A password of an account. Only ExportPasswords returns its hash."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -96,7 +96,9 @@ class SetPasswordRequest(_message.Message):
     hash: _builtins.str
     """As Dovecot's password files have it: {SCHEME}data, or data alone where it begins
     with $. ARGON2ID, ARGON2I, BLF-CRYPT, SHA512-CRYPT, SHA256-CRYPT, SSHA512, SSHA256,
-    SSHA, SHA512, SHA256, SHA. Another is BAD_FIELD. At most 1,024 bytes.
+    SSHA, SHA512, SHA256, SHA. Dovecot's other schemes, such as yescrypt, MD5-CRYPT,
+    PBKDF2 and SCRAM, need feature level 4. Plaintext and unknown schemes are BAD_FIELD.
+    At most 1,024 bytes.
     """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
@@ -243,6 +245,78 @@ class ListPasswordsResponse(_message.Message):
 Global___ListPasswordsResponse: _TypeAlias = ListPasswordsResponse  # noqa: Y015
 
 @_typing.final
+class ExportPasswordsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "read_options", b"read_options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportPasswordsRequest: _TypeAlias = ExportPasswordsRequest  # noqa: Y015
+
+@_typing.final
+class ExportPasswordsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class HashesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    HASHES_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    @_builtins.property
+    def hashes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The hash of each password, by Password.name."""
+
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        served: _common_pb2.Served | None = ...,
+        hashes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hashes", b"hashes", "served", b"served", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportPasswordsResponse: _TypeAlias = ExportPasswordsResponse  # noqa: Y015
+
+@_typing.final
 class CheckPasswordRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -279,8 +353,13 @@ class CheckPasswordResponse(_message.Message):
 
     SERVED_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Which password it was."""
+    state: _builtins.str
+    """The account's state in the read that verified the password. It identifies the
+    incarnation to which the password belongs. Nodes before 0.5.0 leave it empty.
+    """
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     def __init__(
@@ -288,10 +367,11 @@ class CheckPasswordResponse(_message.Message):
         *,
         served: _common_pb2.Served | None = ...,
         name: _builtins.str = ...,
+        state: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "served", b"served"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "served", b"served", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

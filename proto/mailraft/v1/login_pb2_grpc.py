@@ -50,6 +50,11 @@ class LoginServiceStub:
                 request_serializer=mailraft_dot_v1_dot_login__pb2.ListPasswordsRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_login__pb2.ListPasswordsResponse.FromString,
                 _registered_method=True)
+        self.ExportPasswords = channel.unary_unary(
+                '/mailraft.v1.LoginService/ExportPasswords',
+                request_serializer=mailraft_dot_v1_dot_login__pb2.ExportPasswordsRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_login__pb2.ExportPasswordsResponse.FromString,
+                _registered_method=True)
         self.CheckPassword = channel.unary_unary(
                 '/mailraft.v1.LoginService/CheckPassword',
                 request_serializer=mailraft_dot_v1_dot_login__pb2.CheckPasswordRequest.SerializeToString,
@@ -103,9 +108,18 @@ class LoginServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExportPasswords(self, request, context):
+        """Returns the hashes, so that a renamed account keeps its passwords. Only an operator
+        may call it, and the call is audited. Errors: ACCOUNT_NOT_FOUND.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CheckPassword(self, request, context):
-        """Whether this is a password of the account. Errors: LOGIN_FAILED, the same for a
-        wrong password and for no such account; OVERLOADED when too many are checked.
+        """Whether this is a password of the account. From feature level 4, a weak hash that
+        matches is replaced by Argon2id. Errors: LOGIN_FAILED, the same for a wrong password
+        and for no such account; OVERLOADED when too many are checked.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -157,6 +171,11 @@ def add_LoginServiceServicer_to_server(servicer, server):
                     servicer.ListPasswords,
                     request_deserializer=mailraft_dot_v1_dot_login__pb2.ListPasswordsRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_login__pb2.ListPasswordsResponse.SerializeToString,
+            ),
+            'ExportPasswords': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExportPasswords,
+                    request_deserializer=mailraft_dot_v1_dot_login__pb2.ExportPasswordsRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_login__pb2.ExportPasswordsResponse.SerializeToString,
             ),
             'CheckPassword': grpc.unary_unary_rpc_method_handler(
                     servicer.CheckPassword,
@@ -266,6 +285,33 @@ class LoginService:
             '/mailraft.v1.LoginService/ListPasswords',
             mailraft_dot_v1_dot_login__pb2.ListPasswordsRequest.SerializeToString,
             mailraft_dot_v1_dot_login__pb2.ListPasswordsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportPasswords(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.LoginService/ExportPasswords',
+            mailraft_dot_v1_dot_login__pb2.ExportPasswordsRequest.SerializeToString,
+            mailraft_dot_v1_dot_login__pb2.ExportPasswordsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -43,9 +43,14 @@ class LoginServiceStub:
     """Errors: ACCOUNT_NOT_FOUND, PASSWORD_NOT_FOUND."""
     ListPasswords: _grpc.UnaryUnaryMultiCallable[_login_pb2.ListPasswordsRequest, _login_pb2.ListPasswordsResponse]
     """Errors: ACCOUNT_NOT_FOUND."""
+    ExportPasswords: _grpc.UnaryUnaryMultiCallable[_login_pb2.ExportPasswordsRequest, _login_pb2.ExportPasswordsResponse]
+    """Returns the hashes, so that a renamed account keeps its passwords. Only an operator
+    may call it, and the call is audited. Errors: ACCOUNT_NOT_FOUND.
+    """
     CheckPassword: _grpc.UnaryUnaryMultiCallable[_login_pb2.CheckPasswordRequest, _login_pb2.CheckPasswordResponse]
-    """Whether this is a password of the account. Errors: LOGIN_FAILED, the same for a
-    wrong password and for no such account; OVERLOADED when too many are checked.
+    """Whether this is a password of the account. From feature level 4, a weak hash that
+    matches is replaced by Argon2id. Errors: LOGIN_FAILED, the same for a wrong password
+    and for no such account; OVERLOADED when too many are checked.
     """
     SetAlias: _grpc.UnaryUnaryMultiCallable[_login_pb2.SetAliasRequest, _login_pb2.SetAliasResponse]
     """Sets what a name stands for. Errors: ACCOUNT_EXISTS: an account has that name."""
@@ -71,9 +76,14 @@ class LoginServiceAsyncStub(LoginServiceStub):
     """Errors: ACCOUNT_NOT_FOUND, PASSWORD_NOT_FOUND."""
     ListPasswords: _aio.UnaryUnaryMultiCallable[_login_pb2.ListPasswordsRequest, _login_pb2.ListPasswordsResponse]  # type: ignore[assignment]
     """Errors: ACCOUNT_NOT_FOUND."""
+    ExportPasswords: _aio.UnaryUnaryMultiCallable[_login_pb2.ExportPasswordsRequest, _login_pb2.ExportPasswordsResponse]  # type: ignore[assignment]
+    """Returns the hashes, so that a renamed account keeps its passwords. Only an operator
+    may call it, and the call is audited. Errors: ACCOUNT_NOT_FOUND.
+    """
     CheckPassword: _aio.UnaryUnaryMultiCallable[_login_pb2.CheckPasswordRequest, _login_pb2.CheckPasswordResponse]  # type: ignore[assignment]
-    """Whether this is a password of the account. Errors: LOGIN_FAILED, the same for a
-    wrong password and for no such account; OVERLOADED when too many are checked.
+    """Whether this is a password of the account. From feature level 4, a weak hash that
+    matches is replaced by Argon2id. Errors: LOGIN_FAILED, the same for a wrong password
+    and for no such account; OVERLOADED when too many are checked.
     """
     SetAlias: _aio.UnaryUnaryMultiCallable[_login_pb2.SetAliasRequest, _login_pb2.SetAliasResponse]  # type: ignore[assignment]
     """Sets what a name stands for. Errors: ACCOUNT_EXISTS: an account has that name."""
@@ -116,13 +126,24 @@ class LoginServiceServicer(metaclass=_abc_1.ABCMeta):
         """Errors: ACCOUNT_NOT_FOUND."""
 
     @_abc_1.abstractmethod
+    def ExportPasswords(
+        self,
+        request: _login_pb2.ExportPasswordsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_login_pb2.ExportPasswordsResponse, _abc.Awaitable[_login_pb2.ExportPasswordsResponse]]:
+        """Returns the hashes, so that a renamed account keeps its passwords. Only an operator
+        may call it, and the call is audited. Errors: ACCOUNT_NOT_FOUND.
+        """
+
+    @_abc_1.abstractmethod
     def CheckPassword(
         self,
         request: _login_pb2.CheckPasswordRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_login_pb2.CheckPasswordResponse, _abc.Awaitable[_login_pb2.CheckPasswordResponse]]:
-        """Whether this is a password of the account. Errors: LOGIN_FAILED, the same for a
-        wrong password and for no such account; OVERLOADED when too many are checked.
+        """Whether this is a password of the account. From feature level 4, a weak hash that
+        matches is replaced by Argon2id. Errors: LOGIN_FAILED, the same for a wrong password
+        and for no such account; OVERLOADED when too many are checked.
         """
 
     @_abc_1.abstractmethod

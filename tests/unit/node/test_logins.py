@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from mailraft.client import AsyncClient, errors
+from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.node.services.accounts import logins
 from mailraft.wire import passwords
+from node_at_level import node_at_level
 from three_nodes import Nodes, all_up, until
 
 # "geheim", by another program: doveadm pw.
@@ -78,7 +79,7 @@ async def test_a_later_account_of_the_name_has_none_of_them(mail: AsyncClient) -
 
 async def test_what_is_no_hash_is_refused(mail: AsyncClient) -> None:
     """Without being told in the error."""
-    for wrong in ("geheim", "{PLAIN}geheim", "$6$rounds=999999$salt$x", "x" * 2_000):
+    for wrong in ("geheim", "{PLAIN}geheim", "$6$rounds=9999999$salt$x", "x" * 2_000):
         with pytest.raises(errors.BadFieldError) as refused:
             await mail.set_password("alice", wrong)
         assert "geheim" not in refused.value.message
@@ -129,3 +130,62 @@ async def test_who_guesses_does_not_take_all_of_a_node(
     )
     assert {type(each) for each in found} == {errors.LoginFailedError, errors.OverloadedError}
     assert await mail.check_password("alice", "right") == ""
+
+
+async def test_a_weak_hash_is_replaced_at_login(nodes: Nodes, mail: AsyncClient) -> None:
+    """Its name and creation time stay, and a wrong password changes nothing."""
+    await mail.set_password("alice", HASHES["ssha"], name="phone")
+    listed = await mail.list_passwords("alice")
+    with pytest.raises(errors.LoginFailedError):
+        await mail.check_password("alice", "wrong")
+    assert await mail.export_passwords("alice") == {"phone": HASHES["ssha"]}
+    await mail.check_password("alice", "geheim")
+    stored = await mail.export_passwords("alice", consistency=Consistency.LINEARIZABLE)
+    assert stored["phone"].startswith("{ARGON2ID}")
+    assert await mail.check_password("alice", "geheim") == "phone"
+    assert await mail.export_passwords("alice", consistency=Consistency.LINEARIZABLE) == stored
+    assert await mail.list_passwords("alice") == listed
+    await until(nodes.alike)
+
+
+@pytest.mark.parametrize("replacement", [{}, {"": HASHES["bcrypt"]}])
+async def test_a_rehash_does_not_undo_a_concurrent_change(
+    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch, replacement: dict[str, str]
+) -> None:
+    """The password is deleted or replaced while the node computes the new hash."""
+    await mail.set_password("alice", HASHES["ssha"])
+    loop, hashed = asyncio.get_running_loop(), passwords.hashed
+
+    async def change() -> None:
+        await mail.delete_password("alice")
+        for name, stored in replacement.items():
+            await mail.set_password("alice", stored, name=name)
+
+    def hash_after_change(password: str) -> str:
+        asyncio.run_coroutine_threadsafe(change(), loop).result()
+        return hashed(password)
+
+    monkeypatch.setattr(passwords, "hashed", hash_after_change)
+    await mail.check_password("alice", "geheim")
+    assert await mail.export_passwords("alice", consistency=Consistency.LINEARIZABLE) == replacement
+
+
+async def test_new_schemes_and_rehashing_need_level_4(tmp_path: Path) -> None:
+    """A node of 0.4.0 could neither verify the one nor apply the other."""
+    async with node_at_level(tmp_path, 3) as address, AsyncClient(address, insecure=True) as mail:
+        await mail.create_account("alice")
+        with pytest.raises(errors.FeatureNotEnabledError):
+            await mail.set_password("alice", "{PLAIN-MD5}" + "0" * 32)
+        await mail.set_password("alice", HASHES["ssha"])
+        await mail.check_password("alice", "geheim")
+        assert await mail.export_passwords("alice") == {"": HASHES["ssha"]}
+
+
+async def test_a_view_checks_only_its_own_incarnation(mail: AsyncClient) -> None:
+    """The password of a later account of the name does not count."""
+    view = mail.for_incarnation("alice", (await mail.get_account("alice")).incarnation)
+    await mail.delete_account("alice")
+    await mail.create_account("alice")
+    await mail.set_password("alice", HASHES["ssha"])
+    with pytest.raises(errors.AccountNotFoundError):
+        await view.check_password("alice", "geheim")
