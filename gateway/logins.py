@@ -1,4 +1,4 @@
-"""Lets people in by their passwords, and makes guessing slow."""
+"""Authenticates users by password and throttles guessing."""
 
 from __future__ import annotations
 
@@ -6,29 +6,37 @@ import asyncio
 import ipaddress
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Final, Literal, NamedTuple
 
-from mailraft.client import AsyncClient
-from mailraft.gateway.addresses import Addresses, LeadsElsewhereError
+from mailraft.client import AsyncClient, Consistency, incarnation_of
+from mailraft.gateway.address_syntax import fold
+from mailraft.gateway.addresses import Addresses
 from mailraft.wire import errors, limits
 
-# After so many wrong passwords, from one address or for one account, no more are checked for a
-# while: one is forgotten in FORGET_S.
+# After this many wrong passwords from one address or for one account, further passwords are not
+# checked. One failure is forgotten every FORGET_S.
 FROM_ADDRESS_MAX: Final = 60
 FOR_ACCOUNT_MAX: Final = 20
 FORGET_S: Final = 30.0
-SLOW_FIRST_S, SLOW_MAX_S = 0.25, 5.0  # how long a refusal takes: it doubles
+SLOW_FIRST_S, SLOW_MAX_S = 0.25, 5.0  # The delay of a refusal doubles with each failure.
 REMEMBERED_MAX: Final = 100_000  # addresses and accounts
-# Others wait, and meet the limits when it is their turn: guesses sent at once gain nothing.
+# Further attempts wait and are then subject to the limits, so parallel guessing gains nothing.
 CHECKS_AT_ONCE: Final = 8
 WAIT_S: Final = 30.0
 
 Outcome = Literal["ok", "wrong", "limited"]
 
 
+class Login(NamedTuple):
+    """One incarnation of an account. A later account of the same name is a different one."""
+
+    account_id: str
+    incarnation: str
+
+
 class Attempt(NamedTuple):
-    """A login. account: empty where there is none, since what was typed may be a password."""
+    """A login attempt. The account is empty for an unknown name, which may be a password."""
 
     door: str
     account: str
@@ -37,11 +45,18 @@ class Attempt(NamedTuple):
 
 
 class LoginFailedError(Exception):
-    """Wrong name or password, or too many tries."""
+    """The login was refused."""
+
+
+class LoginThrottledError(LoginFailedError):
+    """The password was not checked because of earlier failures.
+
+    This must be reported as a temporary failure, or mail clients discard a correct password.
+    """
 
 
 class Logins:
-    """Of one gateway: others count for themselves. record: is told of each attempt."""
+    """The logins of one gateway. `record` is called for each attempt."""
 
     def __init__(
         self,
@@ -51,61 +66,80 @@ class Logins:
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self._mail, self._addresses, self._record = mail, addresses, record
-        self._turns = asyncio.Semaphore(CHECKS_AT_ONCE)
-        self._from, self._for = _Failures(now), _Failures(now)
-        # Who logged in from where: a stranger's guesses must not lock the owner out.
-        self._good: OrderedDict[tuple[str, str], None] = OrderedDict()
+        self._slots = asyncio.Semaphore(CHECKS_AT_ONCE)
+        self._by_network, self._by_account = _Failures(now), _Failures(now)
+        # A stranger's guesses must not lock owners out of networks that they have logged in from.
+        self._known: OrderedDict[tuple[str, Login], None] = OrderedDict()
 
-    async def authenticate(self, name: str, password: str, peer: str, door: str = "imap") -> str:
-        """The id of the account. peer: the caller's IP address.
+    async def authenticate(self, name: str, password: str, peer: str, door: str = "imap") -> Login:
+        """Return the account that has this name and password. `peer` is the client's IP address.
 
-        Raises LoginFailedError, later each time; MailraftError if no node can tell.
+        Raises LoginFailedError after a growing delay, and MailraftError if the store fails.
         """
-        account, network = await self._account_of(name), _network(peer)
+        account_id, network = await self._addresses.login_account(name), _network(peer)
+        # An unknown name is checked and throttled too, so that it looks like an account.
+        claimed = Login(fold(name[: limits.ACCOUNT_ID_MAX_BYTES + 1]), "")
+        if account_id:
+            claimed = Login(account_id, await self._read_incarnation(account_id))
         try:
-            async with asyncio.timeout(WAIT_S), self._turns:
-                # A name that is nobody's is checked too, so that it takes as long.
-                asked = account or name[: limits.ACCOUNT_ID_MAX_BYTES + 1]
-                outcome = await self._check(asked, password, network)
+            async with asyncio.timeout(WAIT_S), self._slots:
+                login = await self._check(claimed, password, network)
         except TimeoutError:
             raise errors.OverloadedError("too many passwords wait to be checked") from None
-        self._record(Attempt(door, account, peer, outcome))
-        if outcome == "ok":
-            return asked
-        doubled = min(self._from.count(network), 10)
-        await asyncio.sleep(min(SLOW_MAX_S, SLOW_FIRST_S * 2**doubled))
-        raise LoginFailedError
+        except LoginFailedError as error:
+            outcome: Outcome = "limited" if isinstance(error, LoginThrottledError) else "wrong"
+            self._record(Attempt(door, account_id, peer, outcome))
+            doublings = min(self._by_network.count(network), 10)
+            await asyncio.sleep(min(SLOW_MAX_S, SLOW_FIRST_S * 2**doublings))
+            raise
+        self._record(Attempt(door, account_id, peer, "ok"))
+        return login
 
-    async def _check(self, account: str, password: str, network: str) -> Outcome:
-        known = (network, account) in self._good
-        if self._from.count(network) >= FROM_ADDRESS_MAX:
-            return "limited"
-        if not known and self._for.count(account) >= FOR_ACCOUNT_MAX:
-            self._from.add(network)
-            return "limited"
-        try:
-            await self._mail.check_password(account, password)
-        except (errors.LoginFailedError, errors.BadFieldError):  # empty, or too long
-            self._from.add(network)
-            self._for.add(account)
-            return "wrong"
-        self._good[network, account] = None
-        self._good.move_to_end((network, account))
-        while len(self._good) > REMEMBERED_MAX:
-            self._good.popitem(last=False)
-        return "ok"
+    async def _check(self, claimed: Login, password: str, network: str) -> Login:
+        if self._by_network.count(network) >= FROM_ADDRESS_MAX:
+            raise LoginThrottledError
+        known = (network, claimed) in self._known
+        if not known and self._by_account.count(claimed) >= FOR_ACCOUNT_MAX:
+            self._by_network.add(network)
+            raise LoginThrottledError
+        login = await self._verify(claimed, password)
+        if login is None:
+            self._by_network.add(network)
+            self._by_account.add(claimed)
+            raise LoginFailedError
+        self._known[network, login] = None
+        self._known.move_to_end((network, login))
+        while len(self._known) > REMEMBERED_MAX:
+            self._known.popitem(last=False)
+        return login
 
-    async def _account_of(self, name: str) -> str:
-        """The one account that a name stands for; empty: none, or several."""
+    async def _verify(self, claimed: Login, password: str) -> Login | None:
+        """Return the incarnation that has the password, or None if the password is wrong."""
         try:
-            places = await self._addresses.places(name)
-        except LeadsElsewhereError:
+            reply = await self._mail.verify_login(claimed.account_id, password)
+        except (errors.LoginFailedError, errors.BadFieldError):  # A field is empty or too long.
+            return None
+        if not claimed.incarnation:  # The name is no login name, even if an account has it.
+            return None
+        if reply.state:
+            return Login(claimed.account_id, incarnation_of(reply.state))
+        # A node before 0.5.0 returns no state. Incarnations never recur, so equal ones before and
+        # after the check prove which one was checked.
+        if await self._read_incarnation(claimed.account_id) != claimed.incarnation:
+            raise errors.UnavailableError("the account was replaced during the login")
+        return claimed
+
+    async def _read_incarnation(self, account_id: str) -> str:
+        """Return the current incarnation, or "" if the account does not exist."""
+        try:
+            account = await self._mail.get_account(account_id, consistency=Consistency.LINEARIZABLE)
+        except errors.AccountNotFoundError:
             return ""
-        return places[0].account_id if len(places) == 1 else ""
+        return account.incarnation
 
 
 def _network(peer: str) -> str:
-    """What counts as one caller: whoever has one address of IPv6 has a /64 of them."""
+    """Return the unit of throttling: an IPv4 address, or the /64 that an IPv6 client controls."""
     try:
         address = ipaddress.IPv6Address(peer)
     except ValueError:
@@ -114,21 +148,21 @@ def _network(peer: str) -> str:
 
 
 class _Failures:
-    """How many there were lately, by a key."""
+    """Counts recent failures per key."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._counts: OrderedDict[str, tuple[float, float]] = OrderedDict()  # count, and when
+        self._counts: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()  # count and time
 
-    def count(self, key: str) -> int:
-        return round(self._left(key))
+    def count(self, key: Hashable) -> int:
+        return round(self._decayed(key))
 
-    def _left(self, key: str) -> float:
+    def _decayed(self, key: Hashable) -> float:
         count, then_s = self._counts.get(key, (0.0, 0.0))
         return max(0.0, count - (self._now() - then_s) / FORGET_S)
 
-    def add(self, key: str) -> None:
-        self._counts[key] = self._left(key) + 1.0, self._now()
+    def add(self, key: Hashable) -> None:
+        self._counts[key] = self._decayed(key) + 1.0, self._now()
         self._counts.move_to_end(key)
         while len(self._counts) > REMEMBERED_MAX:
             self._counts.popitem(last=False)

@@ -1,9 +1,9 @@
-"""Checks passwords for Postfix' submission, which asks as it asks Dovecot.
+"""Authenticates Postfix's submission clients through Dovecot's authentication protocol 1.2.
 
     smtpd_sasl_type = dovecot
     smtpd_sasl_path = private/mailraft-auth
 
-Dovecot's authentication protocol 1.2, with PLAIN and LOGIN.
+The mechanisms are PLAIN and LOGIN.
 """
 
 from __future__ import annotations
@@ -12,48 +12,55 @@ import asyncio
 import os
 import secrets
 from base64 import b64decode, b64encode
-from collections.abc import Mapping
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
-from mailraft.gateway.logins import LoginFailedError, Logins
+from mailraft.gateway.address_syntax import sasl_username
+from mailraft.gateway.logins import LoginFailedError, Logins, LoginThrottledError
 from mailraft.gateway.stream import ClosedError, Stream, TooLongError
+from mailraft.wire import limits
 from mailraft.wire.errors import MailraftError
 
 LINE_MAX_BYTES: Final = 16 * 1024
-IDLE_S: Final = 3_600.0  # Postfix keeps the connection
-CALLS_MAX: Final = 100  # at the same time, of one connection
+IDLE_S: Final = 3_600.0  # Postfix keeps the connection open.
+CALLS_MAX: Final = 100  # concurrent requests per connection
 WRONG: Final = "Wrong name or password"
-_LATER: Final = (
-    "temp",
-    "code=temp_fail",
-    "reason=Try again later",
-)  # as Dovecot 2.2 and 2.3 say it
+# Dovecot 2.2 marks a temporary failure with the first field, and 2.3 with the second.
+_TEMPORARY_FAILURE: Final = ("temp", "code=temp_fail", "reason=Try again later")
 
 
 class Sasl:
-    """Serves connections."""
+    """The authentication server."""
 
     def __init__(self, logins: Logins) -> None:
         self._logins, self._connections = logins, 0
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection, until either side ends it."""
+        """Serve one connection until either side closes it."""
         self._connections += 1
         with suppress(ClosedError, TooLongError):
             await _Connection(self._logins, Stream(reader, writer, IDLE_S)).run(self._connections)
 
 
+class _Request(NamedTuple):
+    """An authentication in progress. The name is set once LOGIN has received it."""
+
+    id: str
+    mechanism: str
+    peer: str
+    name: str = ""
+
+
 class _Connection:
-    """Answers in any order: a wrong password takes its time, and holds up nobody else's."""
+    """Replies in any order, so that the delay after a wrong password holds up no other request."""
 
     def __init__(self, logins: Logins, stream: Stream) -> None:
         self._logins, self._stream = logins, stream
-        self._begun: dict[str, tuple[str, str]] = {}  # of LOGIN: the peer, and the name once known
+        self._pending: dict[str, _Request] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self, number: int) -> None:
-        """Raises ClosedError, TooLongError."""
+        """Send the handshake and serve requests. Raises ClosedError and TooLongError."""
         await self._stream.write(
             b"VERSION\t1\t2\nMECH\tPLAIN\tplaintext\nMECH\tLOGIN\tplaintext\n"
             b"SPID\t%d\nCUID\t%d\nCOOKIE\t%s\nDONE\n"
@@ -62,82 +69,90 @@ class _Connection:
         try:
             while True:
                 line = (await self._stream.line(LINE_MAX_BYTES)).decode("utf-8", "replace")
-                verb, *words = line.split("\t")
-                if verb == "AUTH" and len(words) >= 2:
-                    await self._auth(words[0], words[1].upper(), _options(words[2:]))
-                elif verb == "CONT" and len(words) == 2:
-                    await self._go_on(*words)
+                verb, *fields = line.split("\t")
+                if verb == "AUTH" and len(fields) >= 2:
+                    await self._begin(*fields)
+                elif verb == "CONT" and len(fields) >= 2:
+                    if request := self._pending.pop(fields[0], None):
+                        await self._step(request, fields[1])
+                    else:
+                        await self._reply("FAIL", fields[0], *_TEMPORARY_FAILURE)
         finally:
             for task in self._tasks:
                 task.cancel()
 
-    async def _auth(self, call: str, mechanism: str, options: Mapping[str, str]) -> None:
-        peer, response = options.get("rip", ""), options.get("resp")
-        if len(self._begun) >= CALLS_MAX:  # Postfix does not say when a client gave up
-            del self._begun[next(iter(self._begun))]
-        if mechanism == "PLAIN" and response is not None:
-            _, _, rest = _decoded(response).partition("\0")
-            name, _, password = rest.partition("\0")
-            self._check(call, name, password, peer)
-        elif mechanism == "LOGIN":
-            name = _decoded(response or "")  # it may come along
-            self._begun[call] = peer, name
-            await self._ask(call, b"Password:" if name else b"Username:")
-        elif mechanism == "PLAIN":
-            self._begun[call] = peer, "\0"
-            await self._ask(call, b"")
+    async def _begin(self, request_id: str, mechanism: str, *parameters: str) -> None:
+        peer, response = "", None
+        for parameter in parameters:
+            key, _, value = parameter.partition("=")
+            if key == "rip":
+                peer = value
+            elif key == "resp":
+                # The protocol ignores everything after the response, which the user controls.
+                response = value
+                break
+        request = _Request(request_id, mechanism.upper(), peer)
+        if request.mechanism not in ("PLAIN", "LOGIN"):
+            await self._reply("FAIL", request_id, "reason=Unsupported mechanism")
+        elif request.mechanism == "LOGIN" and not response:
+            await self._challenge(request, b"Username:")
+        elif response is None:
+            await self._challenge(request, b"")
         else:
-            await self._say("FAIL", call, "reason=Unsupported mechanism")
+            await self._step(request, response)
 
-    async def _go_on(self, call: str, response: str) -> None:
-        peer, name = self._begun.pop(call, ("", ""))
-        if name == "\0":
-            await self._auth(call, "PLAIN", {"rip": peer, "resp": response})
-        elif name:
-            self._check(call, name, _decoded(response), peer)
-        elif given := _decoded(response):
-            self._begun[call] = peer, given
-            await self._ask(call, b"Password:")
+    async def _step(self, request: _Request, encoded: str) -> None:
+        """Process one response of the client."""
+        try:
+            response = b64decode(encoded, validate=True).decode()
+        except ValueError:
+            await self._reply("FAIL", request.id, "reason=Invalid base64 or UTF-8 data")
+            return
+        if request.mechanism == "PLAIN":
+            fields = response.split("\0")
+            if len(fields) != 3:
+                await self._reply("FAIL", request.id, "reason=Invalid PLAIN response")
+            elif fields[0] not in ("", fields[1]):
+                await self._reply("FAIL", request.id, "reason=Cannot log in as another user")
+            else:
+                await self._start_check(request._replace(name=fields[1]), fields[2])
+        elif request.name:
+            await self._start_check(request, response)
+        elif response:
+            await self._challenge(request._replace(name=response), b"Password:")
         else:
-            await self._say("FAIL", call)
+            await self._reply("FAIL", request.id, "reason=Empty user name")
 
-    def _check(self, call: str, name: str, password: str, peer: str) -> None:
-        task = asyncio.create_task(self._answer(call, name, password, peer))
+    async def _start_check(self, request: _Request, password: str) -> None:
+        if len(self._tasks) >= CALLS_MAX:
+            await self._fail(request, *_TEMPORARY_FAILURE)
+            return
+        task = asyncio.create_task(self._check(request, password))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _answer(self, call: str, name: str, password: str, peer: str) -> None:
+    async def _check(self, request: _Request, password: str) -> None:
         with suppress(ClosedError):
             try:
-                if len(self._tasks) > CALLS_MAX:
-                    await self._say("FAIL", call, f"user={_plain(name)}", *_LATER)
-                    return
-                account = await self._logins.authenticate(name, password, peer, "postfix_sasl")
+                login = await self._logins.authenticate(
+                    request.name, password, request.peer, "postfix_sasl"
+                )
+            except (LoginThrottledError, MailraftError):
+                await self._fail(request, *_TEMPORARY_FAILURE)
             except LoginFailedError:
-                await self._say("FAIL", call, f"user={_plain(name)}", f"reason={WRONG}")
-            except MailraftError:
-                await self._say("FAIL", call, f"user={_plain(name)}", *_LATER)
+                await self._fail(request, f"reason={WRONG}")
             else:
-                await self._say("OK", call, f"user={_plain(account)}")
+                await self._reply("OK", request.id, f"user={sasl_username(login.account_id)}")
 
-    async def _ask(self, call: str, challenge: bytes) -> None:
-        await self._say("CONT", call, b64encode(challenge).decode())
+    async def _challenge(self, request: _Request, challenge: bytes) -> None:
+        if len(self._pending) >= CALLS_MAX:  # Postfix does not report that a client has given up.
+            del self._pending[next(iter(self._pending))]
+        self._pending[request.id] = request
+        await self._reply("CONT", request.id, b64encode(challenge).decode())
 
-    async def _say(self, *words: str) -> None:
-        await self._stream.write(("\t".join(words) + "\n").encode())
+    async def _fail(self, request: _Request, *fields: str) -> None:
+        name = sasl_username(request.name[: limits.ACCOUNT_ID_MAX_BYTES])
+        await self._reply("FAIL", request.id, f"user={name}", *fields)
 
-
-def _options(words: list[str]) -> Mapping[str, str]:
-    return {name: value for name, _, value in (each.partition("=") for each in words)}
-
-
-def _decoded(text: str) -> str:
-    try:
-        return b64decode(text, validate=True).decode()
-    except ValueError:
-        return ""
-
-
-def _plain(name: str) -> str:
-    """In one field of a line."""
-    return "".join(char for char in name if char.isprintable())
+    async def _reply(self, *fields: str) -> None:
+        await self._stream.write(("\t".join(fields) + "\n").encode())

@@ -9,11 +9,12 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry
 
 from doors import open_door
-from mailraft.client import AsyncClient
+from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.cluster.topology import mapfile
 from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.gateway.addresses import Addresses
 from mailraft.gateway.imap import ImapServer, ImapSettings
-from mailraft.gateway.logins import LoginFailedError
+from mailraft.gateway.logins import Login, LoginFailedError, Logins
 from mailraft.node.server import NodeOptions, NodeServer
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import Insecure
@@ -24,10 +25,17 @@ PASSWORD = "secret"  # noqa: S105  # of everybody here
 class OnePassword:
     """Implements Logins: every account, with the same password."""
 
-    async def authenticate(self, name: str, password: str, _peer: str) -> str:
+    def __init__(self, mail: AsyncClient) -> None:
+        self._mail = mail
+
+    async def authenticate(self, name: str, password: str, _peer: str) -> Login:
         if password != PASSWORD:
             raise LoginFailedError
-        return name
+        try:
+            account = await self._mail.get_account(name, consistency=Consistency.LINEARIZABLE)
+        except errors.AccountNotFoundError:
+            raise LoginFailedError from None
+        return Login(name, account.incarnation)
 
 
 @asynccontextmanager
@@ -50,10 +58,13 @@ async def one_node(folder: Path) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def gateway(address: str, settings: ImapSettings | None = None) -> AsyncIterator[int]:
+async def gateway(
+    address: str, settings: ImapSettings | None = None, *, real_logins: bool = False
+) -> AsyncIterator[int]:
     """A gateway with a client of its own; the port it listens on."""
     async with AsyncClient(address, insecure=True) as mail:
-        server = ImapServer(mail, OnePassword(), settings or ImapSettings(plain_login=True))
+        logins = Logins(mail, Addresses(mail)) if real_logins else OnePassword(mail)
+        server = ImapServer(mail, logins, settings or ImapSettings(plain_login=True))
         try:
             async with open_door(server.serve) as port:
                 yield port

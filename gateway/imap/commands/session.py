@@ -1,15 +1,17 @@
-"""Who talks, and what both can do: CAPABILITY, ID, STARTTLS, LOGIN, AUTHENTICATE, ENABLE."""
+"""Commands that negotiate the session: CAPABILITY, ID, STARTTLS, LOGIN, AUTHENTICATE, ENABLE."""
 
 from __future__ import annotations
 
 import asyncio
+from base64 import b64encode
 from typing import TYPE_CHECKING
 
 from mailraft.gateway.imap.errors import BadError, ByeError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.parser import base64
+from mailraft.gateway.imap.mailbox.defaults import create_default_mailboxes
 from mailraft.gateway.imap.settings import BEFORE_LOGIN_MAX_BYTES, LOGINS_MAX
-from mailraft.gateway.logins import LoginFailedError
+from mailraft.gateway.logins import LoginFailedError, LoginThrottledError
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
@@ -21,7 +23,7 @@ _LOGGED_IN = (
     *("STATUS=SIZE", "UTF8=ACCEPT", "SORT", "SORT=DISPLAY", "ESORT", "THREAD=REFERENCES"),
     *("THREAD=ORDEREDSUBJECT", "CONDSTORE", "QRESYNC", "OBJECTID", "SAVEDATE", "WITHIN"),
     *("QUOTA", "QUOTA=RES-STORAGE", "QUOTA=RES-MESSAGE", "BINARY", "PREVIEW"),
-    *("COMPRESS=DEFLATE", "CATENATE", "REPLACE", "CONTEXT=SEARCH", "NOTIFY"),
+    *("COMPRESS=DEFLATE", "CATENATE", "REPLACE", "CONTEXT=SEARCH", "NOTIFY", "THREAD=REFS"),
 )
 _ENABLED_BY = {
     "CONDSTORE": {"CONDSTORE"},
@@ -32,14 +34,14 @@ _ENABLED_BY = {
 
 
 def capabilities(connection: Connection) -> str:
-    """What may be used now."""
+    """Return the capabilities that apply in the current state of the connection."""
     words = list(_ALWAYS)
     if connection.account:
         words += [*_LOGGED_IN, f"APPENDLIMIT={connection.settings.message_max_bytes}"]
         return " ".join(words)
     if connection.settings.tls and not connection.encrypted:
         words.append("STARTTLS")
-    words.append("AUTH=PLAIN" if _may_log_in(connection) else "LOGINDISABLED")
+    words.append("AUTH=PLAIN AUTH=LOGIN" if _may_log_in(connection) else "LOGINDISABLED")
     return " ".join(words)
 
 
@@ -49,52 +51,52 @@ def _may_log_in(connection: Connection) -> bool:
 
 async def _capability(connection: Connection, _: c.Capability) -> str:
     connection.out.untagged("CAPABILITY ", capabilities(connection))
-    return "That is all"
+    return "CAPABILITY completed"
 
 
 async def _noop(_: Connection, __: c.Noop) -> str:
-    return "Done"
+    return "NOOP completed"
 
 
 async def _logout(connection: Connection, _: c.Logout) -> str:
-    connection.out.untagged("BYE See you")
+    connection.out.untagged("BYE Logging out")
     connection.selected, connection.ended = None, True
-    return "Logged out"
+    return "LOGOUT completed"
 
 
 async def _id(connection: Connection, _: c.Id) -> str:
     connection.out.untagged('ID ("name" "mailraft")')
-    return "Pleased to meet you"
+    return "ID completed"
 
 
 async def _start_tls(connection: Connection, _: c.StartTls) -> str:
     tls, writer = connection.settings.tls, connection.writer
     if tls is None or connection.encrypted or connection.account:
-        raise BadError("TLS cannot begin here")
-    # What came in plain text behind the command would count as if it had come through TLS.
+        raise BadError("STARTTLS is not available")
+    # Plaintext that follows the command would be mistaken for data that TLS has protected.
     writer.transport.pause_reading()  # type: ignore[attr-defined]  # all stream transports can
-    if connection.reader.pending or await _came(connection.stream):
-        raise ByeError("Nothing may follow STARTTLS before its answer")
+    if connection.reader.pending or await _has_buffered_data(connection.stream):
+        raise ByeError("Unexpected data after STARTTLS")
     connection.afterwards = lambda: writer.start_tls(tls)
-    return "Begin TLS now"
+    return "Begin TLS negotiation now"
 
 
 async def _compress(connection: Connection, _: c.Compress) -> str:
-    """DEFLATE (RFC 4978)."""
+    """Start DEFLATE compression (RFC 4978)."""
     if connection.out.compressed:
-        raise NoError("It is compressed already", "COMPRESSIONACTIVE")
+        raise NoError("Compression is already active", "COMPRESSIONACTIVE")
     if connection.reader.pending:
-        raise ByeError("Nothing may follow COMPRESS before its answer")
+        raise ByeError("Unexpected data after COMPRESS")
 
     async def begin() -> None:
         connection.reader.decompress()
         connection.out.compress()
 
     connection.afterwards = begin
-    return "Compress now"
+    return "DEFLATE active"
 
 
-async def _came(stream: asyncio.StreamReader) -> bool:
+async def _has_buffered_data(stream: asyncio.StreamReader) -> bool:
     try:
         async with asyncio.timeout(0):
             return bool(await stream.read(1))
@@ -103,64 +105,77 @@ async def _came(stream: asyncio.StreamReader) -> bool:
 
 
 async def _login(connection: Connection, command: c.Login) -> str:
+    _check_login_allowed(connection)
     return await _log_in(connection, command.name, command.password)
 
 
 async def _authenticate(connection: Connection, command: c.Authenticate) -> str:
-    """PLAIN alone (RFC 4616)."""
-    if command.mechanism != "PLAIN":
-        raise NoError("Use PLAIN", "CANNOT")
-    if not _may_log_in(connection):
-        raise NoError("Begin TLS first", "PRIVACYREQUIRED")
-    initial = command.initial
-    if initial is None:
-        connection.out.line("+ ")
-        await connection.out.flush()
-        try:
-            async with asyncio.timeout(connection.settings.login_timeout_s):
-                line = await connection.reader.line(BEFORE_LOGIN_MAX_BYTES)
-        except TimeoutError:
-            raise ByeError("Nothing was said for too long") from None
-        if line == b"*":
-            raise BadError("The client gave up")
-        initial = base64(line)
-    parts = initial.split(b"\0")
-    if len(parts) != 3:  # for whom, name, password
-        raise BadError("That is not PLAIN")
+    """Run the mechanism PLAIN (RFC 4616) or LOGIN (draft-murchison-sasl-login)."""
+    _check_login_allowed(connection)
+    if command.mechanism == "PLAIN":
+        response = command.initial
+        fields = (await _challenge(connection, b"") if response is None else response).split(b"\0")
+        if len(fields) != 3:
+            raise BadError("Invalid PLAIN response")
+    elif command.mechanism == "LOGIN":
+        username = command.initial or await _challenge(connection, b"Username:")
+        fields = [b"", username, await _challenge(connection, b"Password:")]
+    else:
+        raise NoError("Unsupported authentication mechanism", "CANNOT")
     try:
-        for_whom, name, password = (each.decode("utf-8") for each in parts)
+        authorization_id, name, password = (each.decode("utf-8") for each in fields)
     except UnicodeDecodeError:
-        raise BadError("Names and passwords are UTF-8") from None
-    if for_whom not in ("", name):
-        raise NoError("Nobody logs in for somebody else", "AUTHORIZATIONFAILED")
+        raise BadError("User name and password must be valid UTF-8") from None
+    if authorization_id not in ("", name):
+        raise NoError("Logging in as another user is not supported", "AUTHORIZATIONFAILED")
     return await _log_in(connection, name, password)
 
 
-async def _log_in(connection: Connection, name: str, password: str) -> str:
-    if connection.account:
-        raise BadError("You are logged in")
-    if not _may_log_in(connection):
-        raise NoError("Begin TLS first", "PRIVACYREQUIRED")
-    peer = connection.writer.get_extra_info("peername")
-    address = str(peer[0]) if isinstance(peer, tuple) else "local"
+async def _challenge(connection: Connection, challenge: bytes) -> bytes:
+    """Send a SASL challenge and return the client's decoded response."""
+    connection.out.line("+ ", b64encode(challenge).decode())
+    await connection.out.flush()
     try:
-        account = await connection.shared.logins.authenticate(name, password, address)
-    except LoginFailedError:
+        async with asyncio.timeout(connection.settings.login_timeout_s):
+            line = await connection.reader.line(BEFORE_LOGIN_MAX_BYTES)
+    except TimeoutError:
+        raise ByeError("Timeout during authentication") from None
+    if line == b"*":
+        raise BadError("Authentication canceled")
+    return base64(line)
+
+
+def _check_login_allowed(connection: Connection) -> None:
+    if connection.account:
+        raise BadError("Already logged in")
+    if not _may_log_in(connection):
+        raise NoError("Plaintext authentication requires TLS", "PRIVACYREQUIRED")
+
+
+async def _log_in(connection: Connection, name: str, password: str) -> str:
+    try:
+        login = await connection.shared.logins.authenticate(name, password, connection.address)
+    except LoginFailedError as error:
         connection.failed_logins += 1
+        throttled = isinstance(error, LoginThrottledError)
         if connection.failed_logins >= LOGINS_MAX:
-            raise ByeError("Too many logins failed") from None
-        raise NoError("Wrong name or password", "AUTHENTICATIONFAILED") from None
-    connection.account = account
+            raise ByeError("Too many failed logins", "UNAVAILABLE" if throttled else "") from None
+        if throttled:
+            raise NoError("Too many failed logins, try again later", "UNAVAILABLE") from None
+        raise NoError("Authentication failed", "AUTHENTICATIONFAILED") from None
+    connection.log_in(login.account_id, login.incarnation)
+    if connection.settings.default_mailboxes:
+        await create_default_mailboxes(connection.mail, connection.account)
     return f"[CAPABILITY {capabilities(connection)}] Logged in"
 
 
 async def _enable(connection: Connection, command: c.Enable) -> str:
-    """What is not known is passed over (RFC 5161 section 3.1)."""
-    found = [name for name in command.names if name in _ENABLED_BY]
+    """Enable extensions and ignore unknown ones (RFC 5161 section 3.1)."""
+    found = [name for name in dict.fromkeys(command.names) if name in _ENABLED_BY]
     for name in found:
         connection.enabled |= _ENABLED_BY[name]
     connection.out.untagged(" ".join(["ENABLED", *found]).replace("REV2", "rev2"))
-    return "Enabled"
+    return "ENABLE completed"
 
 
 HANDLERS: dict[type, Handler] = {

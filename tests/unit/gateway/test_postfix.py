@@ -133,13 +133,13 @@ async def test_who_guesses_is_not_checked_any_more(
 ) -> None:
     """The owner, who logged in from elsewhere before, still gets in."""
     monkeypatch.setattr(logins, "FOR_ACCOUNT_MAX", 3)
-    assert await asked.authenticate("alice", "geheim", "192.0.2.1") == "alice"
+    assert (await asked.authenticate("alice", "geheim", "192.0.2.1")).account_id == "alice"
     for _ in range(3):
         with pytest.raises(LoginFailedError):
             await asked.authenticate("alice@example.org", "falsch", "198.51.100.7")
     with pytest.raises(LoginFailedError):
         await asked.authenticate("alice", "geheim", "198.51.100.8")
-    assert await asked.authenticate("alice", "geheim", "192.0.2.1") == "alice"
+    assert (await asked.authenticate("alice", "geheim", "192.0.2.1")).account_id == "alice"
 
 
 async def test_guesses_from_one_address_end(asked: Logins, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -151,7 +151,7 @@ async def test_guesses_from_one_address_end(asked: Logins, monkeypatch: pytest.M
     with pytest.raises(LoginFailedError):
         await asked.authenticate("alice", "geheim", "198.51.100.7")
     monkeypatch.setattr(logins, "FORGET_S", 1e-6)
-    assert await asked.authenticate("alice", "geheim", "198.51.100.7") == "alice"
+    assert (await asked.authenticate("alice", "geheim", "198.51.100.7")).account_id == "alice"
 
 
 async def test_guesses_sent_at_once_meet_the_limit(

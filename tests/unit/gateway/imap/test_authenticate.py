@@ -1,0 +1,63 @@
+"""AUTHENTICATE (RFC 9051 section 6.2.2) with the mechanisms PLAIN and LOGIN."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+
+import pytest
+
+from imap_gateway import PASSWORD, gateway
+from imap_talk import Talk, connected
+from mailraft.gateway.imap import ImapSettings
+
+
+def encode(text: str) -> str:
+    """Return a SASL message in base64. Latin-1 lets a test send invalid UTF-8."""
+    return b64encode(text.encode("latin-1")).decode()
+
+
+ASK_NAME, ASK_PASSWORD = (f"+ {encode(each)}" for each in ("Username:", "Password:"))
+ALICE, SECRET, PLAIN = encode("alice"), encode(PASSWORD), encode(f"\0alice\0{PASSWORD}")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "exchange", "result"),
+    [
+        (f"PLAIN {PLAIN}", [], "OK"),
+        ("plain", [("+ ", PLAIN)], "OK"),
+        ("PLAIN", [("+ ", encode(f"alice\0alice\0{PASSWORD}"))], "OK"),
+        ("PLAIN", [("+ ", encode(f"bob\0alice\0{PASSWORD}"))], "NO [AUTHORIZATIONFAILED]"),
+        ("PLAIN", [("+ ", encode("\0alice\0\xff"))], "BAD"),
+        ("PLAIN", [("+ ", "*")], "BAD"),
+        ("PLAIN =", [], "BAD"),
+        ("LOGIN", [(ASK_NAME, ALICE), (ASK_PASSWORD, SECRET)], "OK"),
+        (f"LOGIN {ALICE}", [(ASK_PASSWORD, SECRET)], "OK"),
+        (f"LOGIN {ALICE}", [(ASK_PASSWORD, encode("wrong"))], "NO [AUTHENTICATIONFAILED]"),
+        ("LOGIN", [(ASK_NAME, ALICE), (ASK_PASSWORD, "*")], "BAD"),
+        ("LOGIN", [(ASK_NAME, "not base64")], "BAD"),
+        ("CRAM-MD5", [], "NO"),
+    ],
+)
+async def test_exchange(
+    port: int, arguments: str, exchange: list[tuple[str, str]], result: str
+) -> None:
+    """The connection stays usable, and it is authenticated only after OK."""
+    async with connected(port, "") as talk:
+        talk.send(f"a AUTHENTICATE {arguments}\r\n")
+        for challenge, response in exchange:
+            assert await talk.line() == challenge
+            talk.send(f"{response}\r\n")
+        assert (await talk.line()).startswith(f"a {result} ")
+        assert (await talk("NAMESPACE"))[-1].startswith("OK" if result == "OK" else "BAD")
+
+
+async def test_no_challenge_without_tls(node: str) -> None:
+    """The client is not invited to send its password in plaintext."""
+    async with gateway(node, ImapSettings()) as port, connected(port, "") as talk:
+        for mechanism in ("PLAIN", "LOGIN"):
+            assert (await talk(f"AUTHENTICATE {mechanism}"))[0].startswith("NO [PRIVACYREQUIRED]")
+
+
+async def test_no_challenge_after_login(talk: Talk) -> None:
+    """The command is invalid in the authenticated state."""
+    assert await talk("AUTHENTICATE LOGIN") == ["BAD Already logged in"]

@@ -1,0 +1,40 @@
+"""COMPRESS (RFC 4978)."""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+
+from imap_talk import WITHIN_S, Talk, connected
+
+
+async def test_both_directions_are_compressed(talk: Talk) -> None:
+    """Each response is flushed, and a second COMPRESS is refused."""
+    await talk.ok("COMPRESS DEFLATE")
+    deflate, inflate = zlib.compressobj(wbits=-15), zlib.decompressobj(wbits=-15)
+    for command, expected in (
+        (b"a NOOP\r\n", b"a OK "),
+        (b"b COMPRESS DEFLATE\r\n", b"b NO [COMPRESSIONACTIVE] "),
+    ):
+        talk.send(deflate.compress(command) + deflate.flush(zlib.Z_SYNC_FLUSH))
+        received = b""
+        while not received.endswith(b"\r\n"):
+            data = await asyncio.wait_for(talk.reader.read(4096), WITHIN_S)
+            assert data
+            received += inflate.decompress(data)
+        assert received.startswith(expected)
+
+
+async def test_a_refusal_leaves_the_connection_uncompressed(port: int, talk: Talk) -> None:
+    """The algorithm must be DEFLATE, and the client must be logged in."""
+    assert (await talk("COMPRESS GZIP"))[0].startswith("BAD")
+    await talk.ok("NOOP")
+    async with connected(port, "") as anonymous:
+        assert (await anonymous("COMPRESS DEFLATE"))[0].startswith("BAD")
+        await anonymous.ok("NOOP")
+
+
+async def test_pipelined_data_closes_the_connection(talk: Talk) -> None:
+    """The server cannot know whether such data is compressed."""
+    talk.send("a COMPRESS DEFLATE\r\nb NOOP\r\n")
+    assert (await talk.line()).startswith("* BYE")

@@ -1,0 +1,21 @@
+"""ID (RFC 2971)."""
+
+from __future__ import annotations
+
+import pytest
+
+from imap_talk import Talk, connected
+
+
+@pytest.mark.parametrize("user", ["", "alice"])
+async def test_the_server_identifies_itself_in_any_state(port: int, user: str) -> None:
+    """The response contains no version and none of the client's text."""
+    async with connected(port, user) as talk:
+        for arguments in ("NIL", "()", '("name" "client" "os" NIL)'):
+            assert await talk.ok(f"ID {arguments}") == ['* ID ("name" "mailraft")']
+
+
+async def test_the_argument_is_required(talk: Talk) -> None:
+    """A missing or unterminated list is a syntax error."""
+    for command in ("ID", 'ID ("name"'):
+        assert (await talk(command))[0].startswith("BAD")

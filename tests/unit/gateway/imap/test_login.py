@@ -1,0 +1,70 @@
+"""LOGIN (RFC 9051 section 6.2.3), with real passwords."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from imap_gateway import PASSWORD, gateway
+from imap_talk import Talk, connected
+from mailraft.client import AsyncClient
+from mailraft.gateway import logins
+from mailraft.gateway.imap import ImapSettings
+from mailraft.gateway.imap.settings import LOGINS_MAX
+from mailraft.wire import passwords
+
+
+@pytest.fixture
+async def port(node: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
+    """The port of a gateway that checks passwords in the store."""
+    monkeypatch.setattr(logins, "SLOW_FIRST_S", 0.0)
+    async with AsyncClient(node, insecure=True) as client:
+        await client.set_password("alice", passwords.hashed(PASSWORD))
+    async with gateway(node, real_logins=True) as found:
+        yield found
+
+
+async def test_literals_are_accepted(port: int) -> None:
+    """The response lists the capabilities of the authenticated state."""
+    async with connected(port, "") as talk:
+        [result] = await talk("LOGIN {} {}", b"alice", PASSWORD.encode())
+        assert result.startswith("OK [CAPABILITY IMAP4rev1 ")
+
+
+async def test_refusals_do_not_reveal_accounts(port: int) -> None:
+    """A wrong password, an empty password and an unknown user get the same response."""
+    for arguments in ("alice wrong", 'alice ""', f"nobody {PASSWORD}", '"" x'):
+        async with connected(port, "") as talk:
+            assert await talk(f"LOGIN {arguments}") == [
+                "NO [AUTHENTICATIONFAILED] Authentication failed"
+            ]
+
+
+async def test_a_throttled_login_fails_temporarily(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A client that has the right password is not told to discard it."""
+    monkeypatch.setattr(logins, "FOR_ACCOUNT_MAX", 1)
+    async with connected(port, "") as talk:
+        await talk("LOGIN alice wrong")
+        assert (await talk(f"LOGIN alice {PASSWORD}"))[0].startswith("NO [UNAVAILABLE]")
+
+
+async def test_repeated_failures_close_the_connection(port: int) -> None:
+    """The last allowed failure is answered with BYE."""
+    async with connected(port, "") as talk:
+        responses = [(await talk("LOGIN alice wrong"))[0] for _ in range(LOGINS_MAX)]
+    assert [each.startswith("* BYE") for each in responses] == [False] * (LOGINS_MAX - 1) + [True]
+
+
+async def test_a_second_login_is_invalid(talk: Talk) -> None:
+    """The connection stays authenticated."""
+    assert await talk(f"LOGIN alice {PASSWORD}") == ["BAD Already logged in"]
+    await talk.ok("SELECT INBOX")
+
+
+async def test_plaintext_needs_permission(node: str) -> None:
+    """Without TLS, the right password is refused by default."""
+    async with gateway(node, ImapSettings()) as port, connected(port, "") as talk:
+        assert (await talk(f"LOGIN alice {PASSWORD}"))[0].startswith("NO [PRIVACYREQUIRED]")

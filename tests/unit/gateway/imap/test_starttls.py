@@ -1,0 +1,53 @@
+"""STARTTLS (RFC 9051 section 6.2.1)."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from imap_gateway import PASSWORD, gateway
+from imap_talk import connected
+from mailraft.cluster.certs import authority
+from mailraft.gateway.imap import ImapSettings
+
+
+@pytest.fixture
+async def tls_port(node: str, tmp_path: Path) -> AsyncIterator[int]:
+    """The port of a gateway that requires TLS for logins."""
+    authority.ensure(tmp_path / "certs", authority.names_of([1]), hosts=["127.0.0.1"])
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(tmp_path / "certs/node-1.pem", tmp_path / "certs/node-1.key")
+    async with gateway(node, ImapSettings(tls=context)) as port:
+        yield port
+
+
+async def test_tls_enables_logins(tls_port: int, tmp_path: Path) -> None:
+    """The capabilities change, and TLS cannot be started a second time."""
+    context = ssl.create_default_context(cafile=str(tmp_path / "certs/ca.pem"))
+    async with connected(tls_port, "") as talk:
+        assert (await talk.ok("CAPABILITY"))[0].endswith(" STARTTLS LOGINDISABLED")
+        await talk.ok("STARTTLS")
+        await talk.writer.start_tls(context, server_hostname="127.0.0.1")
+        [listed] = await talk.ok("CAPABILITY")
+        assert "AUTH=PLAIN" in listed
+        assert "STARTTLS" not in listed
+        assert (await talk("STARTTLS"))[0].startswith("BAD")
+        await talk.ok(f"LOGIN alice {PASSWORD}")
+
+
+async def test_pipelined_plaintext_is_not_run(tls_port: int) -> None:
+    """It would be mistaken for data that TLS has protected."""
+    async with connected(tls_port, "") as talk:
+        talk.send("a STARTTLS\r\nb NOOP\r\n")
+        assert (await talk.line()).startswith("* BYE ")
+        assert not await talk.line()
+
+
+async def test_a_gateway_without_a_certificate_refuses(port: int) -> None:
+    """The connection stays usable."""
+    async with connected(port, "") as talk:
+        assert (await talk("STARTTLS"))[0].startswith("BAD")
+        await talk.ok("NOOP")
