@@ -73,6 +73,7 @@ class Session:
     ) -> None:
         self.server, self.output = server, output
         self._find = partial(find, server, certs, insecure, role)
+        self._find_admin = partial(find, server, certs, insecure, "admin")
         self._opened = AsyncExitStack()
 
     async def close(self) -> None:
@@ -92,6 +93,13 @@ class Session:
     @cached_property
     def client(self) -> AsyncClient:
         made = self.reached.client()
+        self._opened.push_async_exit(made)
+        return made
+
+    @cached_property
+    def admin_client(self) -> AsyncClient:
+        """A client with the operator's certificate. Raises ClusterError if there is none."""
+        made = self._find_admin().client()
         self._opened.push_async_exit(made)
         return made
 

@@ -11,11 +11,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime as dt
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole, NewMessage
 from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.errors import ClusterError
+from mailraft.cluster.operate.alias_references import AliasChange
 from mailraft.cluster.progress import Progress
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import errors
@@ -35,25 +36,56 @@ class BusyAccountError(ClusterError):
 
 
 class Renaming:
-    """Messages and mailboxes get new ids and UIDs, and the copy has no expunged messages."""
+    """One rename. Messages and mailboxes get new ids and UIDs, and expunged messages are dropped.
 
-    def __init__(self, client: AsyncClient, old: str, new: str, bar: Progress) -> None:
+    operator: a client that may export passwords.
+    plan_aliases: returns the changes that make the aliases follow the account.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        old: str,
+        new: str,
+        bar: Progress,
+        operator: AsyncClient,
+        plan_aliases: Callable[[], Awaitable[Sequence[AliasChange]]],
+    ) -> None:
         self._client, self._old, self._new, self._bar = client, old, new, bar
+        self._operator, self._plan_aliases = operator, plan_aliases
         self._mailboxes: dict[str, str] = {}  # old id to new id
         self._messages: dict[str, str] = {}
-        self.begun = False  # there is a copy
+        self._hashes: dict[str, str] = {}
+        self._created = self._deleting = False
+        self.alias_changes: list[AliasChange] = []
+
+    def describe_interruption(self) -> str:
+        """Return what a failed run has left behind, or "" if it has changed nothing."""
+        if not self._created:
+            return ""
+        if self._deleting:
+            return (
+                f"{self._new} is a complete copy, but {self._old} may still exist: "
+                f"do not delete {self._new}, and check its quota"
+            )
+        text = f"{self._old} is unchanged, and {self._new} is an unfinished copy"
+        if names := ", ".join(each.holder.name for each in self.alias_changes):
+            text += f"; these aliases deliver to the copy, so keep its new mail: {names}"
+        return text
 
     async def run(self) -> int:
-        """The number of messages. Raises AccountExistsError, BusyAccountError, MailraftError; the
-        old account is whole then.
+        """Return the number of messages. Raises AccountExistsError, BusyAccountError and
+        MailraftError.
         """
-        account = await self._client.get_account(self._old)
+        account = await self._client.get_account(self._old, consistency=Consistency.LINEARIZABLE)
+        self._client = self._client.for_incarnation(self._old, account.incarnation)
+        self._operator = self._operator.for_incarnation(self._old, account.incarnation)
         await self._client.create_account(
             self._new,
             attributes=account.attributes,
             undelete_window_ms=account.undelete_window_ms,
         )
-        self.begun = True
+        self._created = True
         now = await self._client.list_messages(
             self._old, page_size=1, consistency=Consistency.LINEARIZABLE
         )
@@ -62,22 +94,45 @@ class Renaming:
         for mailbox_id in list(self._mailboxes):
             with contextlib.suppress(errors.MailboxNotFoundError):  # it is gone by now
                 await self._copy_all(mailbox_id)
+        state = await self._follow(state)
+        # The aliases move while both accounts exist, so that their mail never bounces.
+        for change in await self._plan_aliases():
+            self.alias_changes.append(change)
+            await change.apply(self._client)
         for _ in range(FOLLOWS_MAX):
             state = await self._follow(state)
             account = await self._client.get_account(self._old)
+            # A password change does not advance the state, so passwords are copied last.
+            await self._copy_passwords()
+            self._deleting = True
             try:
                 await self._client.delete_account(self._old, force=True, if_in_state=state)
             except errors.StateMismatchError:
+                self._deleting = False
                 continue
-            # Only now: the old one may have more than its quota.
+            # The quota comes last, because the old account may have exceeded it.
             await self._client.update_account(
                 self._new,
                 max_bytes=account.quota.max_bytes,
                 max_messages=account.quota.max_messages,
                 attributes=account.attributes,
+                undelete_window_ms=account.undelete_window_ms,
             )
             return len(self._messages)
         raise BusyAccountError(f"{self._old} changes all the time", "stop what writes to it")
+
+    async def _copy_passwords(self) -> None:
+        """Make the passwords of the copy equal to those of the old account."""
+        hashes = {}
+        if await self._client.list_passwords(self._old, consistency=Consistency.LINEARIZABLE):
+            hashes = await self._operator.export_passwords(
+                self._old, consistency=Consistency.LINEARIZABLE
+            )
+        for name in self._hashes.keys() - hashes.keys():
+            await self._client.delete_password(self._new, name)
+        for name, stored in hashes.items() - self._hashes.items():
+            await self._client.set_password(self._new, stored, name=name)
+        self._hashes = hashes
 
     # ---- mailboxes
 

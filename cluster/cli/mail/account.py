@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.mail import login
+from mailraft.cluster.cli.mail import login, references
 from mailraft.cluster.cli.output import Output, OutputOption, emit, guarded, say, tell
 from mailraft.cluster.cli.quantities import duration, size_bytes
 from mailraft.cluster.cli.session import DryRunOption, Session, YesOption, client_command
-from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.errors import ClusterError, SettingsError
 from mailraft.cluster.progress import progress
+from mailraft.wire import errors
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
 if TYPE_CHECKING:
+    from mailraft.client import AsyncClient
+    from mailraft.cluster.operate.alias_references import AliasChange
     from mailraft.v1 import account_pb2
 
 app = typer.Typer(
@@ -48,13 +52,15 @@ async def create(
 
     Example: mailraft account create alice --max-bytes 5G
     """
-    hashed = login.typed_hash(account, stdin=True) if password_stdin else ""
+    hashed = login.read_hash(account, stdin=True) if password_stdin else ""
+    aliases = await references.load(it)
     made = await it.client.create_account(
         account, max_bytes=max_bytes or 0, max_messages=max_messages
     )
     if hashed:
         await it.client.set_password(account, hashed)
     _show(it, made)
+    await references.warn_of_inherited(aliases, [account])
 
 
 @app.command("list")
@@ -136,53 +142,104 @@ async def update(
 async def rename(
     it: Session,
     account: AccountArgument,
-    new: Annotated[str, typer.Argument(metavar="NEW", help="Its new id.")],
+    new: Annotated[str, typer.Argument(metavar="NEW", help="The new account id.")],
+    domains: references.DomainsOption = None,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Give an account another id. Mail programs download its mail again.
+    """Give an account another id. Mail clients download its mail again.
 
-    All of it is copied: mailboxes, messages, flags and dates, but not what was expunged. The old
-    account serves until the copy has everything, and is deleted then. Deliver to the new one from
-    then on.
+    Mailboxes, messages, flags, dates, quota and passwords are copied, but expunged messages are
+    not. Aliases follow the account. The old account keeps serving until the copy is complete, and
+    is then deleted. Copying passwords needs the operator's certificate.
 
     Example: mailraft account rename alice alice.miller
     """
     from mailraft.cluster.operate.rename import Renaming
 
     count = (await it.client.get_account(account)).usage.messages
+    operator = await _client_for_passwords(it, account)
+    aliases = await references.load(it, domains or ())
+    changes = await aliases.plan_rename(account, new)
+    await references.warn_of_ambiguous(aliases, account)
+    await references.warn_of_inherited(aliases, [new])
     it.confirm(f"Rename {account} with {count} messages to {new}?", yes=yes or dry_run)
+
+    async def plan_aliases() -> Sequence[AliasChange]:
+        # Aliases may have changed during a long copy.
+        return await (await references.load(it, domains or ())).plan_rename(account, new)
+
     if not dry_run:
         with progress("copied", count, in_bytes=False) as bar:
-            renaming = Renaming(it.client, account, new, bar)
+            renaming = Renaming(it.client, account, new, bar, operator, plan_aliases)
             try:
                 count = await renaming.run()
             except BaseException:
-                if renaming.begun:
-                    say(f"{account} is as it was, and {new} an unfinished copy", err=True)
+                if status := renaming.describe_interruption():
+                    say(status, err=True)
                 raise
+        changes = renaming.alias_changes
+    described = {"account": new, "before": account, "messages": count}
     it.tell(
         f"renamed {account}→{new} messages={count}",
-        {"account": new, "before": account, "messages": count},
+        described | {"aliases": references.describe(changes)},
         dry=dry_run,
     )
+    references.show(it, changes)
+
+
+async def _client_for_passwords(it: Session, account: str) -> AsyncClient:
+    """Return a client that may export the account's passwords, if it has any."""
+    if not await it.client.list_passwords(account):
+        return it.client
+    try:
+        await it.admin_client.export_passwords(account)
+    except (ClusterError, errors.PermissionDeniedError, errors.UnimplementedError) as error:
+        raise ClusterError(
+            f"the passwords of {account} cannot be copied: {error.message}",
+            "this needs the operator's certificate, and routers and nodes of 0.5.0 or later",
+        ) from None
+    return it.admin_client
 
 
 @app.command()
 @client_command
 async def delete(
-    it: Session, account: AccountArgument, yes: YesOption = False, dry_run: DryRunOption = False
+    it: Session,
+    account: AccountArgument,
+    domains: references.DomainsOption = None,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Delete an account with all its mail. Only a backup can bring it back.
+
+    The account is removed from all aliases, so that they do not deliver to a later account of the
+    same name. An alias that has no target left is deleted. Each change is reported.
 
     Example: mailraft account delete alice
     """
     found = await it.client.get_account(account)
     count = found.usage.messages
+    aliases = await references.load(it, domains or ())
+    changes = await aliases.plan_deletion(account)
+    await references.warn_of_ambiguous(aliases, account)
     it.confirm(f"Delete {account} with {count} messages for good?", yes=yes or dry_run)
     if not dry_run:
-        await it.client.delete_account(account, force=bool(count))
-    it.tell(f"deleted {account} messages={count}", _described(found), dry=dry_run)
+        # The aliases come first, so that the command can be repeated if it is interrupted.
+        try:
+            for change in changes:
+                await change.apply(it.client)
+            await it.client.for_incarnation(account, found.incarnation).delete_account(
+                account, force=bool(count)
+            )
+        except BaseException:
+            for change in changes:
+                before = " ".join(change.holder.targets)
+                say(f"the alias {change.holder.name} may be changed; it had: {before}", err=True)
+            raise
+    described = _described(found) | {"aliases": references.describe(changes)}
+    it.tell(f"deleted {account} messages={count}", described, dry=dry_run)
+    references.show(it, changes)
 
 
 app.command("password")(login.password)

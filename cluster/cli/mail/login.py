@@ -8,27 +8,30 @@ from typing import Annotated
 
 import typer
 
+from mailraft.cluster.cli.mail import references
 from mailraft.cluster.cli.output import Output, emit, say
 from mailraft.cluster.cli.session import DryRunOption, Session, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
-from mailraft.wire import errors
 
 
 @client_command
 async def password(
     it: Session,
-    account: Annotated[str, typer.Argument(metavar="ACCOUNT", help="Its id.")],
+    account: Annotated[str, typer.Argument(metavar="ACCOUNT", help="The account id.")],
     name: Annotated[
-        str, typer.Option(metavar="NAME", help="Of an app or a device, beside the main one.")
+        str,
+        typer.Option(
+            metavar="NAME", help="The name of an additional password for an app or a device."
+        ),
     ] = "",
     stdin: Annotated[
-        bool, typer.Option("--stdin", help="Read it from standard input, and do not ask.")
+        bool, typer.Option("--stdin", help="Read the password from standard input.")
     ] = False,
     hashed: Annotated[
-        bool, typer.Option("--hashed", help="It is a hash of another mail server.")
+        bool, typer.Option("--hashed", help="The input is a hash from another mail server.")
     ] = False,
-    list_: Annotated[bool, typer.Option("--list", help="Show the names of all.")] = False,
-    delete: Annotated[bool, typer.Option("--delete", help="Take it back.")] = False,
+    list_: Annotated[bool, typer.Option("--list", help="List the names of all passwords.")] = False,
+    delete: Annotated[bool, typer.Option("--delete", help="Delete the password.")] = False,
 ) -> None:
     """Set a password with which mail programs can log in.
 
@@ -44,17 +47,14 @@ async def password(
         await it.client.delete_password(account, name)
         it.tell(f"deleted the {which}", {"account": account, "name": name})
     else:
-        await it.client.get_account(account)  # before anybody types
-        await it.client.set_password(account, _typed(which, stdin, hashed), name=name)
+        await it.client.get_account(account)  # Fail before the prompt.
+        stored = read_hash(which, stdin=stdin, hash_of_user=account if hashed else "")
+        await it.client.set_password(account, stored, name=name)
         it.tell(f"set the {which}", {"account": account, "name": name})
 
 
-def typed_hash(which: str, *, stdin: bool) -> str:
-    """Of a password that is asked for, or read."""
-    return _typed(which, stdin, hashed=False)
-
-
-def _typed(which: str, stdin: bool, hashed: bool) -> str:
+def read_hash(which: str, *, stdin: bool, hash_of_user: str = "") -> str:
+    """Read a password and hash it. If hash_of_user names a user, the input is that user's hash."""
     from mailraft.wire import passwords
 
     if stdin:
@@ -62,9 +62,10 @@ def _typed(which: str, stdin: bool, hashed: bool) -> str:
     else:
         text = typer.prompt(f"New {which}", hide_input=True, confirmation_prompt=True, err=True)
     try:
-        if hashed:
-            passwords.check_of(text)
-            return text
+        if hash_of_user:
+            if not text.startswith(("{", "$")):  # It may be a password that resembles a DES hash.
+                raise ValueError("this is no password hash: it must begin with {SCHEME} or $")
+            return passwords.from_dovecot(text, hash_of_user)
         return passwords.hashed(text)
     except ValueError as error:
         raise SettingsError(str(error), "see: mailraft account password --help") from None
@@ -74,51 +75,41 @@ def _typed(which: str, stdin: bool, hashed: bool) -> str:
 async def import_(
     it: Session,
     file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="As Dovecot's passwd-file has them.")
+        Path,
+        typer.Argument(
+            metavar="FILE", help="Dovecot's passwd-file or docker-mailserver's postfix-accounts.cf."
+        ),
     ],
     create: Annotated[
-        bool, typer.Option("--create", help="Make accounts that are not there.")
+        bool, typer.Option("--create", help="Create accounts that do not exist.")
     ] = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Take over the passwords of accounts from another mail server.
+    """Import the passwords and quotas of accounts from another mail server.
 
-    Each line is ACCOUNT:{SCHEME}HASH, and what comes behind it does not count.
+    The first line of a user counts. A locked user gets no password. A line with a rule that cannot
+    be honored, such as allow_nets, is refused with the reason.
 
     Example: mailraft account import /etc/dovecot/users --create
     """
-    from mailraft.wire import passwords
+    from mailraft.cluster.operate import passwd_file
+    from mailraft.cluster.operate.account_import import AccountImport
 
-    taken, left = 0, []
-    for number, line in enumerate(file.read_text("utf-8-sig").splitlines(), 1):
-        if not line.strip() or line.startswith("#"):
-            continue
-        account, _, rest = line.partition(":")
-        stored = rest.partition(":")[0].strip()
-        try:
-            if stored.upper().startswith(("{PLAIN}", "{CLEARTEXT}")):
-                stored = passwords.hashed(stored.partition("}")[2])
-            passwords.check_of(stored)
-            if not dry_run:
-                if create:
-                    await _create(it, account)
-                await it.client.set_password(account, stored)
-            taken += 1
-        except (ValueError, errors.NotFoundError, errors.InvalidArgumentError) as error:
-            left.append({"line": number, "account": account, "why": str(error)})
-    it.tell(f"passwords={taken} left={len(left)}", {"passwords": taken, "left": left}, dry=dry_run)
+    entries = passwd_file.parse(file.read_bytes())
+    report = await AccountImport(it.client, create=create, dry_run=dry_run).run(entries)
+    described = {
+        "passwords": report.passwords,
+        "left": [each._asdict() for each in report.refused],
+        "notices": [each._asdict() for each in report.notices],
+    }
+    it.tell(f"passwords={report.passwords} left={len(report.refused)}", described, dry=dry_run)
     if it.output is Output.TABLE:
-        for each in left:
-            say(f"line {each['line']}: {each['account']}: {each['why']}", err=True)
-    if left:
+        for line, account, why in sorted([*report.refused, *report.notices]):
+            say(": ".join(filter(None, (f"line {line}", account, why))), err=True)
+    if report.created:
+        await references.warn_of_inherited(await references.load(it), report.created)
+    if report.refused:
         raise typer.Exit(ExitCode.FAILED)
-
-
-async def _create(it: Session, account: str) -> None:
-    try:
-        await it.client.get_account(account)
-    except errors.AccountNotFoundError:
-        await it.client.create_account(account)
 
 
 def _day(time_ms: int) -> str:

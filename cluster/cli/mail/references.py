@@ -1,0 +1,81 @@
+"""Reports what the account commands do to aliases."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from mailraft.cluster.cli.output import Output, say
+from mailraft.cluster.cli.session import Session
+from mailraft.wire import errors
+
+if TYPE_CHECKING:
+    from mailraft.cluster.operate.alias_references import AliasChange, AliasReferences
+
+DomainsOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--domain",
+        metavar="DOMAIN",
+        help="A further domain in which the alias target user@DOMAIN is the account user.",
+    ),
+]
+
+
+async def load(it: Session, domains: Iterable[str] = ()) -> AliasReferences:
+    """Read all targets. A certificate that is limited to some accounts may not list them."""
+    from mailraft.cluster.operate.alias_references import AliasReferences
+
+    try:
+        return await AliasReferences.load(it.client, domains)
+    except errors.PermissionDeniedError:
+        say(
+            "warning: aliases were not checked, because this certificate may not list them",
+            err=True,
+        )
+        return AliasReferences(it.client, (), ())
+
+
+async def warn_of_inherited(references: AliasReferences, accounts: Iterable[str]) -> None:
+    """Warn of aliases that are older than the accounts, and may be meant for a former owner."""
+    for account in accounts:
+        for holder, target, _ in await references.find_for_new_account(account):
+            say(
+                f"warning: the existing alias {holder.name} has the target {target}, "
+                f"so it delivers to the new account {account}",
+                err=True,
+            )
+
+
+async def warn_of_ambiguous(references: AliasReferences, account: str) -> None:
+    """Warn of targets that are left unchanged because their domain may be external."""
+    for holder, target, _ in await references.find_ambiguous(account):
+        say(
+            f"warning: the alias {holder.name} keeps the target {target}, which is taken to be "
+            "external; if its domain is local, name it with --domain or change the alias",
+            err=True,
+        )
+
+
+def describe(changes: Sequence[AliasChange]) -> list[dict[str, object]]:
+    """Return the changes for JSON output."""
+    return [
+        {"alias": each.holder.name, "before": list(each.holder.targets), "targets": each.targets}
+        for each in changes
+    ]
+
+
+def show(it: Session, changes: Sequence[AliasChange]) -> None:
+    """Print one line for each changed alias."""
+    if it.output is not Output.TABLE:
+        return
+    for each in changes:
+        name, before = each.holder.name, " ".join(each.holder.targets)
+        if each.targets:
+            say(f"alias {name} → {' '.join(each.targets)} (before: {before})")
+        elif each.holder.is_account:
+            say(f"account {name} no longer forwards its mail (before: {before})")
+        else:
+            say(f"alias {name} has no target left and is deleted (before: {before})")

@@ -1,0 +1,155 @@
+"""Finds and rewrites the alias targets that name an account.
+
+A target is only a name, and aliases live in other shards than the account. So the commands that
+rename, delete or create an account have to look at all aliases and forwarding addresses.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple, Self
+
+from mailraft.client import AsyncClient, Consistency
+from mailraft.gateway.address_syntax import RECIPIENT_DELIMITER, Address, ascii_domain, fold
+from mailraft.gateway.directory import FORWARD_ATTRIBUTE, Directory, Entry, forwarding_targets
+from mailraft.gateway.name_index import NameIndex
+from mailraft.wire import errors, limits
+
+
+class Reference(NamedTuple):
+    """One target of an alias, or one forwarding address of an account."""
+
+    holder: Entry
+    target: str
+    extension: str = ""
+
+
+class AliasChange(NamedTuple):
+    """The replacement of targets in one alias. An empty replacement removes the target."""
+
+    holder: Entry
+    replacements: Mapping[str, str]
+
+    @property
+    def targets(self) -> list[str]:
+        """The targets after the change."""
+        return self._replace_in(self.holder.targets)
+
+    async def apply(self, client: AsyncClient) -> None:
+        """Read the alias again and write it, so that targets added in the meantime are kept."""
+        name = self.holder.name
+        try:
+            if self.holder.is_account:
+                await self._apply_to_forwarding(client)
+            elif targets := self._replace_in((await client.get_alias(name)).targets):
+                await client.set_alias(name, targets)
+            else:
+                await client.delete_alias(name)
+        except (errors.AliasNotFoundError, errors.AccountNotFoundError):
+            return  # The holder was deleted in the meantime, so nothing is left to change.
+
+    async def _apply_to_forwarding(self, client: AsyncClient) -> None:
+        account = await client.get_account(self.holder.name, consistency=Consistency.LINEARIZABLE)
+        attributes = dict(account.attributes)
+        attributes.pop(FORWARD_ATTRIBUTE, None)
+        if targets := self._replace_in(forwarding_targets(account)):
+            attributes[FORWARD_ATTRIBUTE] = "\n".join(targets)
+        await client.update_account(account.account_id, attributes=attributes, etag=account.etag)
+
+    def _replace_in(self, targets: Iterable[str]) -> list[str]:
+        replaced = (self.replacements.get(each, each) for each in targets)
+        return list(dict.fromkeys(filter(None, replaced)))
+
+
+class AliasReferences:
+    """A snapshot of all targets, indexed by their user part.
+
+    Only gateways know in which domains `user@domain` is the account `user`. Here a domain counts as
+    local if the caller names it, or if it occurs in the name of an alias or an account.
+    """
+
+    def __init__(self, client: AsyncClient, entries: Sequence[Entry], domains: Iterable[str]):
+        named = {Address.parse(each.name).domain for each in entries}
+        # The empty domain keeps the list from being empty, which would make every domain local.
+        local = sorted({ascii_domain(each) for each in (*named, *domains, "")})
+        self._directory = Directory(client, NameIndex(client), local)
+        self._by_user: defaultdict[str, list[Reference]] = defaultdict(list)
+        for entry in entries:
+            for target in entry.targets:
+                self._by_user[_user_of(target)].append(Reference(entry, target))
+
+    @classmethod
+    async def load(cls, client: AsyncClient, domains: Iterable[str] = ()) -> Self:
+        """Read all aliases and accounts. Raises MailraftError."""
+        page_size = limits.PAGE_SIZE_MAX
+        entries = [
+            Entry(alias.name, is_account=False, targets=tuple(alias.targets))
+            async for alias in client.list_aliases(page_size=page_size)
+        ]
+        entries += [
+            Entry(account.account_id, is_account=True, targets=forwarding_targets(account))
+            async for account in client.list_accounts(
+                page_size=page_size, consistency=Consistency.LINEARIZABLE
+            )
+        ]
+        return cls(client, sorted(entries), domains)
+
+    async def find(self, name: str) -> list[Reference]:
+        """Return the targets that deliver to the account or alias of this name."""
+        found = []
+        for reference in self._by_user.get(_user_of(name), ()):
+            entry = await self._resolve(reference)
+            if entry is not None and entry.name == name and reference.holder.name != name:
+                found.append(reference._replace(extension=entry.extension))
+        return found
+
+    async def find_for_new_account(self, account_id: str) -> list[Reference]:
+        """Return the targets that deliver to an account once it exists."""
+        self._directory.assume(Entry(account_id, is_account=True))
+        return await self.find(account_id)
+
+    async def find_ambiguous(self, account_id: str) -> list[Reference]:
+        """Return the targets that name the account only if their domain is local to a gateway."""
+        if Address.parse(account_id).domain:
+            return []
+        return [
+            reference
+            for reference in self._by_user.get(_user_of(account_id), ())
+            if not self._directory.is_local(Address.parse(reference.target).domain)
+        ]
+
+    async def plan_rename(self, old: str, new: str) -> list[AliasChange]:
+        """Return the changes that make the targets follow an account and keep their extensions."""
+        changes: defaultdict[Entry, dict[str, str]] = defaultdict(dict)
+        for holder, target, extension in await self.find(old):
+            tagged = Address.parse(new).with_extension(extension).unquoted()
+            changes[holder][target] = tagged if extension else new
+        return [AliasChange(*each) for each in changes.items()]
+
+    async def plan_deletion(self, account_id: str) -> list[AliasChange]:
+        """Return the changes that remove an account, and then each alias that becomes empty."""
+        changes: defaultdict[Entry, dict[str, str]] = defaultdict(dict)
+        removed = [account_id]
+        for name in removed:  # The list grows in the loop.
+            for holder, target, _ in await self.find(name):
+                changes[holder][target] = ""
+                if not holder.is_account and len(changes[holder]) == len(holder.targets):
+                    removed.append(holder.name)
+        return [AliasChange(*each) for each in changes.items() if each[0].name != account_id]
+
+    async def _resolve(self, reference: Reference) -> Entry | None:
+        """Look a target up in the way that a gateway does."""
+        address = Address.parse(reference.target)
+        entry = await self._directory.find(address)
+        if entry is None and not address.domain:
+            address = address._replace(domain=Address.parse(reference.holder.name).domain)
+            entry = await self._directory.find(address)
+        if entry is not None and entry.name == reference.holder.name:
+            # An alias that contains its own address keeps a copy in the account of that address.
+            return await self._directory.find(address, accounts_only=True)
+        return entry
+
+
+def _user_of(name: str) -> str:
+    return Address.parse(fold(name)).local_part.partition(RECIPIENT_DELIMITER)[0]

@@ -1,0 +1,134 @@
+"""Parses Dovecot's passwd-file and docker-mailserver's postfix-accounts.cf.
+
+The formats are `user:password:uid:gid:gecos:home:shell:extra fields` and
+`user|password|userdb attributes`. No error message repeats text that could be a password.
+"""
+
+from __future__ import annotations
+
+import codecs
+import ipaddress
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from mailraft.wire import limits
+
+_EXTRA_FIELDS_INDEX: Final = 7
+_USER = re.compile(r"[^\s{}$|]+")
+_QUOTA_RULE = re.compile(r"quota\d*_rule\d*")
+_QUOTA_LIMIT = re.compile(r"(?i)(storage|bytes|messages)=([0-9]{1,19})(?:([kmgt])(?:i?b)?|(b))?")
+# These fields restrict or redirect a login. Ignoring one could admit somebody whom Dovecot rejects.
+_UNSUPPORTED: Final = frozenset(
+    {"nopassword", "noauthenticate", "delay_until", "proxy", "proxy_maybe", "host"}
+    | {"user", "username", "domain", "login_user"}
+)
+_ALL_NETWORKS: Final = frozenset(map(ipaddress.ip_network, ("0.0.0.0/0", "::/0")))
+
+
+@dataclass(slots=True)
+class Entry:
+    """One line that is not a comment."""
+
+    line: int
+    # The user is empty if the line has no valid name, because the text could be a password.
+    user: str = ""
+    password: str = field(default="", repr=False)
+    # Why the user cannot log in, if Dovecot rejects all logins of this user.
+    locked: str = ""
+    # A limit is None if the line has no rule for it, and 0 if the rule says unlimited.
+    max_bytes: int | None = None
+    max_messages: int | None = None
+    # Why the line cannot be imported.
+    error: str = ""
+
+
+def parse(content: bytes) -> Iterator[Entry]:
+    """Yield the entries of a file in order, including invalid and duplicate ones."""
+    for number, raw in enumerate(content.removeprefix(codecs.BOM_UTF8).split(b"\n"), 1):
+        if not raw.strip() or raw.lstrip().startswith(b"#"):
+            continue
+        entry = Entry(number)
+        try:
+            # Dovecot reads bytes, so comments and unused fields may be in any encoding.
+            _parse_line(raw.removesuffix(b"\r").decode("utf-8", "surrogateescape"), entry)
+        except ValueError as error:
+            entry.error = str(error)
+        yield entry
+
+
+def _parse_line(line: str, entry: Entry) -> None:
+    if "|" in line.partition(":")[0]:
+        user, password, extra, *_ = (*line.split("|", 2), "")
+    elif ":" in line:
+        fields = line.split(":", _EXTRA_FIELDS_INDEX)
+        user, password, extra = fields[0], fields[1], "".join(fields[_EXTRA_FIELDS_INDEX:])
+    else:
+        raise ValueError("the line is neither USER:PASSWORD nor USER|PASSWORD")
+    if not _USER.fullmatch(user) or not user.isprintable():
+        raise ValueError("the user name is empty, is not UTF-8, or contains a blank or one of {}$")
+    if len(user.encode()) > limits.ACCOUNT_ID_MAX_BYTES:
+        raise ValueError(f"the user name is longer than {limits.ACCOUNT_ID_MAX_BYTES} bytes")
+    entry.user = user
+    if re.search("[\udc80-\udcff]", password):
+        raise ValueError("the password field is not valid UTF-8")
+    entry.password = password
+    options = {key: value for key, _, value in (each.partition("=") for each in extra.split())}
+    _apply_login_rules(options, entry)
+    _apply_quota_rules(options, entry)
+
+
+def _apply_login_rules(options: Mapping[str, str], entry: Entry) -> None:
+    # A key can be conditional, as in `nologin:protected` or `nologin:protocol=imap`.
+    keys = {key.partition(":")[0]: value for key, value in options.items()}
+    # Dovecot looks only at the presence of these two, so `nologin=n` also locks the user.
+    if locks := sorted(keys.keys() & {"nologin", "fail"}):
+        entry.locked = f"the line has {locks[0]}"
+    elif unsupported := sorted(keys.keys() & _UNSUPPORTED):
+        raise ValueError(f"the extra field {unsupported[0]} is not supported")
+    elif re.match(r"(\{[\w-]*CRYPT\})?([!*]|$)", entry.password, re.IGNORECASE):
+        entry.locked = "the password field is empty or locked"
+    else:
+        for key in ("allow_nets", "allow_real_nets"):
+            if key in keys and not _allows_all_networks(keys[key]):
+                raise ValueError(f"{key} is not supported: logins cannot be limited to networks")
+
+
+def _allows_all_networks(value: str) -> bool:
+    try:
+        listed = {ipaddress.ip_network(each) for each in value.split(",") if each != "local"}
+    except ValueError:
+        return False
+    return listed >= _ALL_NETWORKS
+
+
+def _apply_quota_rules(options: Mapping[str, str], entry: Entry) -> None:
+    for key, value in options.items():
+        name = key.removeprefix("userdb_")
+        if re.fullmatch(r"quota\d*", name) and re.search("(storage|bytes|messages)=", value):
+            raise ValueError("limits in the field quota are not supported: use quota_rule")
+        if not _QUOTA_RULE.fullmatch(name):
+            continue
+        mailbox, _, rules = value.partition(":")
+        if not name.startswith("quota_"):
+            raise ValueError("a quota rule for a second quota root is not supported")
+        if mailbox != "*":
+            raise ValueError("a quota rule for a single mailbox is not supported")
+        for rule in rules.split(":"):
+            _apply_quota_limit(rule, entry)
+
+
+def _apply_quota_limit(rule: str, entry: Entry) -> None:
+    match = _QUOTA_LIMIT.fullmatch(rule)
+    if match is None:
+        raise ValueError("a quota rule must be storage=SIZE, bytes=SIZE or messages=COUNT")
+    kind = match[1].lower()
+    unit = (match[3] or match[4] or ("k" if kind == "storage" else "b")).lower()
+    amount = int(match[2]) << 10 * "bkmgt".index(unit)
+    if amount >= 2**63:
+        raise ValueError("the limit of a quota rule is too large")
+    if kind == "messages":
+        entry.max_messages = amount
+    else:
+        entry.max_bytes = amount

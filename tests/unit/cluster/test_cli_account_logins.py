@@ -1,0 +1,208 @@
+"""What `account import`, `rename`, `delete` and `create` do to passwords and aliases."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner, Result
+
+from mailraft.client import Client, errors
+from mailraft.cluster.cli import app
+from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.operate import passwd_file
+from mailraft.gateway.directory import FORWARD_ATTRIBUTE
+from mailraft.wire import passwords
+from served_node import served
+
+DIGEST = "sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"
+HASH = "{SSHA}" + DIGEST  # of "geheim"
+
+
+class Admin:
+    """Runs `mailraft account` against one node."""
+
+    def __init__(self, address: str, folder: Path) -> None:
+        self.client, self.file = Client(address, insecure=True), folder / "users"
+        self._options = ("--server", address, "--insecure")
+
+    def run(self, *words: str, status: ExitCode = ExitCode.OK) -> Result:
+        """Run a subcommand and check its exit status."""
+        result = CliRunner().invoke(app, ["account", *words, *self._options])
+        assert result.exit_code == status, (result.output, result.exception)
+        return result
+
+    def import_(self, text: str, *options: str, status: ExitCode = ExitCode.OK) -> Result:
+        """Import a Latin-1 file, and check that the dry run before it had the same result."""
+        self.file.write_bytes(text.encode("latin-1"))
+        before = list(self.client.list_accounts())
+        dry = self.run("import", str(self.file), *options, "--dry-run", status=status)
+        assert list(self.client.list_accounts()) == before
+        real = self.run("import", str(self.file), *options, status=status)
+        assert (dry.stdout.removeprefix("dry run: "), dry.stderr) == (real.stdout, real.stderr)
+        assert DIGEST not in real.output
+        return real
+
+    def accounts(self) -> set[str]:
+        """Return the ids of all accounts."""
+        return {each.account_id for each in self.client.list_accounts()}
+
+    def aliases(self) -> dict[str, list[str]]:
+        """Return the targets of all aliases."""
+        return {each.name: list(each.targets) for each in self.client.list_aliases()}
+
+    def can_log_in(self, account: str, password: str = "geheim") -> bool:  # noqa: S107
+        """Return whether the password is accepted."""
+        try:
+            self.client.check_password(account, password)
+        except errors.LoginFailedError:
+            return False
+        return True
+
+
+@pytest.fixture
+def admin(tmp_path: Path) -> Iterator[Admin]:
+    """The administrator of an empty node."""
+    (tmp_path / "node").mkdir()
+    with served(tmp_path / "node") as address:
+        made = Admin(address, tmp_path)
+        with made.client:
+            yield made
+
+
+def test_import_never_unlocks_a_user(admin: Admin) -> None:
+    """A locked user gets mail but no password, and a later line does not override the first."""
+    locked = {
+        "a": f"{HASH}::::::nologin",
+        "b": f"{HASH}::::::reason=gone fail=y",
+        "c": f"!{HASH}",
+        "d": "",
+    }
+    refused = {"e": f"{HASH}::::::allow_nets=192.0.2.0/24,::1", "f": f"{HASH}::::::proxy=y"}
+    lines = [f"{user}:{rest}\n{user}:{HASH}\n" for user, rest in (locked | refused).items()]
+    result = admin.import_(f"A:{HASH}\n" + "".join(lines), "--create", status=ExitCode.FAILED)
+    assert result.stdout == "passwords=0 left=2\n"
+    assert "e: allow_nets is not supported" in result.stderr
+    assert admin.accounts() == locked.keys()
+    assert not any(map(admin.can_log_in, locked))
+
+
+def test_import_reports_a_lock_that_it_cannot_apply(admin: Admin) -> None:
+    """The account already has a password here, which the import does not delete."""
+    admin.import_(f"ann:{HASH}", "--create")
+    result = admin.import_("ann:{PLAIN}new::::::nologin=y", status=ExitCode.FAILED)
+    assert "has a password here" in result.stderr
+    assert not admin.can_log_in("ann", "new")
+
+
+def test_import_reads_the_usual_files(admin: Admin) -> None:
+    """Both formats work with CRLF, Latin-1 outside the password, and quota rules."""
+    admin.client.create_account("Exact", max_messages=7)
+    admin.import_(
+        f"# J\xfcrgen\r\n  # indented\r\nann:{HASH}:1:1:J\xfcrgen:::userdb_mail=maildir:~/x\r\n"
+        f"dms@example.org|{HASH}|userdb_quota_rule=*:bytes=5M\nUpper:{{PLAIN}} a|b \n"
+        f"Exact:{HASH}::::::userdb_quota_rule=*:storage=10\nann:{{PLAIN}}second",
+        "--create",
+    )
+    assert admin.accounts() == {"ann", "dms@example.org", "upper", "Exact"}
+    assert all(map(admin.can_log_in, ("ann", "dms@example.org", "Exact")))
+    assert admin.can_log_in("upper", " a|b ")
+    assert admin.client.get_account("dms@example.org").quota.max_bytes == 5 << 20
+    quota = admin.client.get_account("Exact").quota
+    assert (quota.max_bytes, quota.max_messages) == (10 << 10, 7)
+
+
+def test_import_refuses_bad_lines_without_printing_hashes(admin: Admin) -> None:
+    """The other lines are still imported."""
+    admin.client.set_alias("alias", ["good"])
+    bad = [HASH, DIGEST, f"a {HASH}", f"b {HASH}::", f" c:{HASH}", f"{HASH}:d", f"e:{DIGEST}"]
+    bad += [f"alias:{HASH}", f"f:{HASH}x", "g:{PLAIN}\xe4", f"{'h' * 300}:{HASH}", "i:$6$cut$off"]
+    text = "\n".join([*bad, f"good:{HASH}"])
+    result = admin.import_(text, "--create", "--json", status=ExitCode.FAILED)
+    assert [each["line"] for each in json.loads(result.stdout)["left"]] == [*range(1, len(bad) + 1)]
+    assert admin.accounts() == {"good"}
+    assert "--create" in admin.import_(f"missing:{HASH}", status=ExitCode.FAILED).stderr
+
+
+@pytest.mark.parametrize(
+    ("extra", "expected"),
+    [
+        ("userdb_quota_rule=*:storage=1G:messages=20", (1 << 30, 20)),
+        ("userdb_quota_rule=*:bytes=512 userdb_quota_rule2=*:messages=0", (512, 0)),
+        ("quota_rule=*:storage=2MiB", (2 << 20, None)),
+        ("allow_nets=local,0.0.0.0/0,::/0", (None, None)),
+        ("userdb_quota_rule=*:storage=10%", "quota rule must be"),
+        ("userdb_quota_rule2=Trash:storage=+1G", "single mailbox"),
+        ("userdb_quota2_rule=*:storage=1G", "second quota root"),
+        ("userdb_quota=maildir:storage=100", "use quota_rule"),
+        ("userdb_quota_rule=*:storage=99999999999T", "too large"),
+    ],
+)
+def test_extra_fields_are_honored_or_refused(extra: str, expected: object) -> None:
+    """No rule is dropped silently."""
+    [entry] = passwd_file.parse(f"ann:{HASH}::::::{extra}".encode())
+    if isinstance(expected, str):
+        assert expected in entry.error
+    else:
+        assert (entry.error, (entry.max_bytes, entry.max_messages)) == ("", expected)
+
+
+def test_rename_carries_passwords_and_aliases(admin: Admin) -> None:
+    """Targets follow in every spelling. Those that name somebody else stay."""
+    client = admin.client
+    client.create_account("ann", attributes={"key": "value"})
+    client.create_account("ann@example.net")
+    client.create_account("bob@example.org", attributes={FORWARD_ATTRIBUTE: "ann"})
+    client.set_password("ann", passwords.hashed("main"))
+    client.set_password("ann", HASH, name="phone")
+    client.set_alias("a@example.org", ["ann", "ANN@example.org", "ann+lists@example.org"])
+    client.set_alias("b@example.org", ["ann@example.net", "ann@external.test", "ann@named.test"])
+    before, command = admin.aliases(), ("rename", "ann", "amy", "--domain", "named.test")
+    dry = admin.run(*command, "--dry-run")
+    assert admin.aliases() == before
+    result = admin.run(*command, "--yes")
+    assert dry.stdout == f"dry run: {result.stdout}"
+    assert "ann@external.test" in result.stderr
+    assert admin.aliases() == {
+        "a@example.org": ["amy", "amy+lists"],
+        "b@example.org": ["ann@example.net", "ann@external.test", "amy"],
+    }
+    assert client.get_account("bob@example.org").attributes == {FORWARD_ATTRIBUTE: "amy"}
+    assert client.get_account("amy").attributes == {"key": "value"}
+    assert [client.check_password("amy", each) for each in ("main", "geheim")] == ["", "phone"]
+
+
+def test_rename_keeps_the_copy_of_a_forwarded_address(admin: Admin) -> None:
+    """An alias that contains its own address names the account behind that address."""
+    admin.client.create_account("ann")
+    admin.client.set_alias("ann@example.org", ["ann@example.org", "x@external.test"])
+    admin.run("rename", "ann", "amy", "--yes")
+    assert admin.aliases() == {"ann@example.org": ["amy", "x@external.test"]}
+
+
+def test_delete_removes_the_account_from_aliases(admin: Admin) -> None:
+    """Nothing is left that could deliver to a later account of the name."""
+    for account in ("ann", "bob"):
+        admin.client.create_account(account)
+    admin.client.set_alias("only@example.org", ["Ann+tag@example.org"])
+    admin.client.set_alias("nested@example.org", ["only@example.org"])
+    admin.client.set_alias("team@example.org", ["ann", "bob"])
+    before = admin.aliases()
+    admin.run("delete", "ann", "--dry-run")
+    admin.run("delete", "ann", status=ExitCode.USAGE)
+    assert admin.aliases() == before
+    output = admin.run("delete", "ann", "--yes").stdout
+    assert all(f"alias {name} " in output for name in before)
+    assert admin.aliases() == {"team@example.org": ["bob"]}
+    assert not admin.run("create", "ann").stderr
+
+
+def test_a_new_account_warns_of_aliases_that_already_name_it(admin: Admin) -> None:
+    """They remain if an account is deleted through the API."""
+    admin.client.set_alias("old@example.org", ["ann", "bob@example.org", "cat"])
+    assert "old@example.org" in admin.run("create", "ann").stderr
+    assert "old@example.org" in admin.import_(f"bob:{HASH}", "--create").stderr
+    admin.client.create_account("dan")
+    assert "old@example.org" in admin.run("rename", "dan", "cat", "--yes").stderr
