@@ -16,7 +16,7 @@ from mailraft.gateway.imap.mailbox import flags, folders, uids
 from mailraft.gateway.imap.once import once
 from mailraft.gateway.imap.settings import APPENDED_MAX, APPENDED_MAX_BYTES
 from mailraft.gateway.pacing import paced
-from mailraft.gateway.spool import Spool, SpoolBudget, SpooledMessage, SpoolFullError
+from mailraft.gateway.spool import SpooledMessage, SpoolFullError
 from mailraft.v1 import change_pb2, delivery_pb2
 from mailraft.wire import limits
 
@@ -27,10 +27,8 @@ INLINE_MAX_BYTES: Final = 3 * 1024 * 1024  # of all messages in one call; the ot
 UPLOADS_MAX: Final = 100  # the store keeps no more for an account until messages refer to them
 
 
-async def _read_contents(
-    connection: Connection, command: c.Append, spool: Spool
-) -> list[SpooledMessage]:
-    contents, left = [], APPENDED_MAX_BYTES
+async def _read_contents(connection: Connection, command: c.Append) -> list[SpooledMessage]:
+    contents, spool, left = [], connection.spool, APPENDED_MAX_BYTES
     for message in command.messages:
         max_bytes = min(left, connection.settings.message_max_bytes)
         try:
@@ -66,7 +64,7 @@ async def _store(
     contents: Sequence[SpooledMessage],
 ) -> Sequence[delivery_pb2.AppendedMessage]:
     """Append all of the messages or none. `messages` has everything but their contents."""
-    mail, account, budget = connection.mail, connection.account, SpoolBudget()
+    mail, account, budget = connection.mail, connection.account, connection.shared.spools
     uploads = _choose_uploads([len(content) for content in contents])
     if len(uploads) > 1:
         # The store checks each upload alone, and keeps those of a failed command for a day.
@@ -103,12 +101,11 @@ async def _append(connection: Connection, command: c.Append) -> str:
     async for each in paced(command.messages):
         keywords, deleted = flags.kept(each.flags)
         messages.append(NewMessage(keywords=keywords, internal_time=each.time, deleted=deleted))
-    with SpoolBudget().open() as spool:
-        contents = await _read_contents(connection, command, spool)
-        try:
-            made = await _store(connection, target, messages, contents)
-        except errors.MailboxNotFoundError:
-            raise NoError("Mailbox does not exist", "TRYCREATE") from None
+    contents = await _read_contents(connection, command)
+    try:
+        made = await _store(connection, target, messages, contents)
+    except errors.MailboxNotFoundError:
+        raise NoError("Mailbox does not exist", "TRYCREATE") from None
     places = [each.memberships[0] for each in made]
     selected = connection.selected
     if selected and selected.key == (account, places[0].mailbox_id, places[0].uid_validity):

@@ -6,7 +6,6 @@ import asyncio
 import re
 import zlib
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 from mailraft.gateway.imap.errors import BadError, ByeError, ImapError, NoError
 from mailraft.gateway.imap.grammar.scanner import TAG, Piece
@@ -144,7 +143,7 @@ class CommandReader:
         *,
         spool: Spool | None = None,
         idle_s: float | None = None,
-    ) -> list[Any]:
+    ) -> list[Piece]:
         """Return the pieces of a command: a line, a literal, the line after it, and so on.
 
         The literals of APPEND and REPLACE go to the spool. Each may have message_max_bytes, and all

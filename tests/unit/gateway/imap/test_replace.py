@@ -1,0 +1,59 @@
+"""REPLACE and UID REPLACE (RFC 8508)."""
+
+from __future__ import annotations
+
+from imap_talk import Talk, connected
+
+OLD, NEW = b"Subject: old\r\n\r\ntext\r\n", b"Subject: new\r\n\r\ntext\r\n"
+
+
+async def test_the_new_uid_comes_before_the_expunge(talk: Talk) -> None:
+    r"""The new message inherits no flags, and other \Deleted messages stay."""
+    await talk.append("INBOX", OLD, OLD, flags="\\Deleted \\Flagged")
+    await talk.ok("SELECT INBOX")
+    first, *updates = await talk.ok("UID REPLACE 2 INBOX (\\Draft) {}", NEW)
+    assert first.startswith("* OK [APPENDUID ")
+    assert "* 2 EXPUNGE" in updates
+    assert await talk.ok("UID SEARCH ALL") == ["* SEARCH 1 3"]
+    assert await talk.ok("UID SEARCH DRAFT UNFLAGGED UNDELETED SUBJECT new") == ["* SEARCH 3"]
+
+
+async def test_into_another_mailbox_from_parts_of_the_old_message(talk: Talk) -> None:
+    """CATENATE may refer to the message that is replaced, and QRESYNC reports VANISHED."""
+    await talk.append("INBOX", OLD)
+    await talk.ok("CREATE Other")
+    await talk.ok("ENABLE QRESYNC")
+    await talk.ok("SELECT INBOX")
+    command = 'REPLACE 1 Other CATENATE (URL "/INBOX/;UID=1" TEXT {})'
+    assert "* VANISHED 1" in await talk.ok(command, b"more")
+    await talk.ok("SELECT Other")
+    assert (OLD + b"more").decode() in (await talk.ok("FETCH 1 BODY.PEEK[]"))[0]
+
+
+async def test_a_failure_changes_nothing(talk: Talk) -> None:
+    """The old message stays, and no new one appears."""
+    await talk.append("INBOX", OLD, OLD)
+    assert (await talk("REPLACE 1 INBOX {}", NEW))[-1].startswith("BAD")
+    await talk.ok("SELECT INBOX")
+    for command, literal, response in (
+        ("REPLACE 1 Missing {}", NEW, "NO [TRYCREATE]"),
+        ("REPLACE 1 INBOX {}", b"", "NO"),
+        ("REPLACE 1:2 INBOX {}", NEW, "BAD"),
+        ("REPLACE 3 INBOX {}", NEW, "BAD"),
+        ("UID REPLACE 9 INBOX {}", NEW, "NO"),
+    ):
+        assert (await talk(command, literal))[-1].startswith(response), command
+    await talk.ok("EXAMINE INBOX")
+    assert (await talk("REPLACE 1 INBOX {}", NEW))[-1].startswith("NO")
+    assert await talk.ok("UID SEARCH ALL") == ["* SEARCH 1 2"]
+
+
+async def test_a_draft_is_replaced_once(port: int, talk: Talk) -> None:
+    """A session that has not yet seen the expunge cannot create a second successor."""
+    await talk.append("INBOX", OLD)
+    await talk.ok("SELECT INBOX")
+    async with connected(port) as other:
+        await other.ok("SELECT INBOX")
+        await other.ok("REPLACE 1 INBOX {}", NEW)
+        assert (await talk("REPLACE 1 INBOX {}", NEW))[-1].startswith("NO")
+        assert await other.ok("UID SEARCH ALL") == ["* SEARCH 2"]

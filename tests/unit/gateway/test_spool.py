@@ -1,0 +1,56 @@
+"""Spools keep incoming messages intact within the gateway's budget."""
+
+from __future__ import annotations
+
+import random
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from mailraft.gateway.spool import MIB, SpoolBudget, SpooledMessage, SpoolFullError
+
+
+async def test_memory_stays_within_the_budget_and_data_intact() -> None:
+    """Any range reads back as it was written, whether it is in memory, in the file or in both."""
+    rng, budget = random.Random(1), SpoolBudget(memory_max_bytes=50_000)
+    with ExitStack() as stack:
+        spools = [(stack.enter_context(budget.open()), bytearray(b"head")) for _ in range(8)]
+        for _ in range(200):
+            (spool, expected), data = rng.choice(spools), rng.randbytes(rng.randrange(9_000))
+            await spool.write(data)
+            expected += data
+            assert budget.memory_bytes <= 50_000
+        for spool, expected in spools:
+            message = SpooledMessage([b"head", b"", spool.extent_from(0)])
+            assert message.open().read() == expected
+            for _ in range(50):
+                start, count = rng.randrange(len(expected)), rng.randrange(40_000)
+                assert message.read(start, count) == expected[start : start + count]
+    assert (budget.memory_bytes, budget.total_bytes) == (0, 0)
+
+
+async def test_one_account_cannot_use_up_the_total() -> None:
+    """Its limit covers all its connections, and leaves room for other accounts and for LMTP."""
+    budget = SpoolBudget(total_max_bytes=300, account_max_bytes=100)
+    with budget.open("alice") as first, budget.open("alice") as second, budget.open() as lmtp:
+        await first.write(bytes(100))
+        with pytest.raises(SpoolFullError, match="this account"):
+            await second.write(b"x")
+        await lmtp.write(bytes(200))
+        with pytest.raises(SpoolFullError, match="too much mail"):
+            await lmtp.write(b"x")
+        first.close()
+        await second.write(bytes(100))
+
+
+async def test_without_a_temporary_directory_memory_is_the_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A gateway on a read-only file system still accepts large messages."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    with SpoolBudget(memory_max_bytes=3 * MIB).open() as spool:
+        await spool.write(bytes(3 * MIB))
+        with pytest.raises(SpoolFullError, match="temporary file"):
+            await spool.write(b"x")
