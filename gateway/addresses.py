@@ -157,6 +157,7 @@ class _Expansion:
         self.external: dict[Address, None] = {}
         self.own_account = ""
         self._expanded: set[Entry] = set()
+        self._targets: dict[tuple[Address, str], Sequence[_Target]] = {}
         self._target_count = 0
         self._pacer = Pacer()
 
@@ -169,7 +170,10 @@ class _Expansion:
 
     async def targets(self, address: Address, entry: Entry) -> Sequence[_Target]:
         """Resolve the direct targets of the entry that matched the address."""
-        return [await self._resolve(address, entry, text) for text in entry.targets]
+        key = address, entry.name
+        if key not in self._targets:
+            self._targets[key] = [await self._resolve(address, entry, t) for t in entry.targets]
+        return self._targets[key]
 
     async def expand(self, address: Address, entry: Entry, path: tuple[str, ...] = ()) -> None:
         """Add all recipients of the entry. The path holds the aliases that led to it."""
