@@ -15,6 +15,7 @@ BENCHES = {
     "failover": ("failover", "kill a leader 20 times: how long until the next write"),
     "imap": ("imap.beside_dovecot", "IMAP commands in a mailbox of 10,000, beside Dovecot"),
     "imap-idle": ("imap.idle", "memory and processor time of 5,000 connections in IDLE"),
+    "imap-large-messages": ("imap.large_messages", "memory for 64 incoming messages of 45 MB"),
     "imap-million": ("imap.million", "opening a mailbox of a million messages over IMAP"),
     "import": ("importing", "100,000 mails from a Maildir, killed twice, beside another caller"),
     "large": ("large", "ten uploads of 50 MiB at once: the memory they take"),
