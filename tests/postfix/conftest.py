@@ -1,0 +1,71 @@
+"""Puts Postfix in front of a gateway, with the settings that docs/mail-server.md gives."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import pytest_asyncio
+from prometheus_client import CollectorRegistry
+
+import imap_gateway
+import postfix_instance
+from mailraft.client import AsyncClient
+from mailraft.gateway.server import Gateway, GatewayOptions
+
+GUIDE = Path(__file__).parents[2] / "docs" / "mail-server.md"
+DOMAINS = ("example.org", "example.net", "xn--bcher-kva.example", "bücher.example")
+DOCUMENTED_PORTS = {"lmtp": 2424, "postfix_maps": 2425, "postfix_sasl": 2426}
+
+
+def documented_settings(addresses: dict[str, str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the guide's main.cf settings and submission overrides, without those for TLS."""
+    text = GUIDE.read_text().replace("\\\n", " ")
+    for listener, port in DOCUMENTED_PORTS.items():
+        text = text.replace(f"127.0.0.1:{port}", addresses[listener])
+    main, submission = {}, {}
+    for line in re.findall(r"^    postconf (?!-M)(.*)", text, re.MULTILINE):
+        for word in shlex.split(line, comments=True):
+            name, equals, value = word.partition("=")
+            if equals and "_tls_" not in name:
+                (submission if "/" in name else main)[name.rpartition("/")[2]] = value
+    assert main, f"{GUIDE} has no postconf command"
+    return main, submission
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def store(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[AsyncClient]:
+    """Return a client of a cluster of one node."""
+    if reason := postfix_instance.missing_requirement():
+        pytest.skip(reason)
+    async with (
+        imap_gateway.one_node(tmp_path_factory.mktemp("node")) as address,
+        AsyncClient(address, insecure=True) as client,
+    ):
+        yield client
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def postfix(store: AsyncClient) -> AsyncIterator[postfix_instance.Postfix]:
+    """Return a Postfix instance that uses a gateway for lookups, logins and delivery."""
+    options = GatewayOptions(
+        "mail.example.org",
+        DOMAINS,
+        lmtp="127.0.0.1:0",
+        postfix_maps="127.0.0.1:0",
+        postfix_sasl="127.0.0.1:0",
+        registry=CollectorRegistry(),
+    )
+    gateway = Gateway(store, options)
+    try:
+        main, submission = documented_settings(dict(await gateway.start()))
+        main["virtual_mailbox_domains"] = " ".join(DOMAINS)
+        # One transaction per recipient exposes duplicates that a single transaction would merge.
+        main["lmtp_destination_recipient_limit"] = "1"
+        async with postfix_instance.running(main, submission) as instance:
+            yield instance
+    finally:
+        await gateway.stop(0)

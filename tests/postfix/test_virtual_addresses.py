@@ -1,0 +1,208 @@
+"""Mail that is sent through a real Postfix reaches the recipients that virtual(5) prescribes."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import smtplib
+from dataclasses import dataclass, field
+
+import pytest
+
+from mailraft.client import AsyncClient, MailboxRole
+from mailraft.cluster.operate.alias_table import delete_alias, set_alias
+from mailraft.wire import passwords
+from postfix_instance import Postfix
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+PASSWORD = "secret"  # noqa: S105
+_serial = itertools.count()
+
+
+@dataclass
+class Site:
+    """The mail server, as its administrator and its users see it."""
+
+    store: AsyncClient
+    postfix: Postfix
+    seen: dict[str, set[str]] = field(default_factory=dict)  # message ids by account
+
+    async def create(self, account: str, *mailboxes: str, password: bool = False) -> None:
+        """Create an account with these mailboxes."""
+        await self.store.create_account(account)
+        self.seen[account] = set()
+        for name in mailboxes:
+            await self.store.create_mailbox(account, name)
+        if password:
+            await self.store.set_password(account, passwords.hashed(PASSWORD))
+
+    async def alias(self, name: str, *targets: str) -> None:
+        """Set an alias as `mailraft alias set` does."""
+        await set_alias(self.store, name, targets)
+
+    async def send(self, recipient: str) -> list[str]:
+        """Send a message from outside and return all its copies, or the SMTP code of a refusal.
+
+        A copy is `account/mailbox`, or the recipient of relayed mail, which includes bounces.
+        """
+        subject = f"message {next(_serial)}"
+        self.postfix.relayed.clear()
+        code = await asyncio.to_thread(self._transaction, recipient, subject)
+        if code != 250:
+            return [str(code)]
+        await self.postfix.wait_for_empty_queue()
+        copies = [address for address, _ in self.postfix.relayed]
+        for account in self.seen:
+            for mailbox in await self.store.list_mailboxes(account):
+                page = await self.store.list_messages(account, mailbox.id)
+                copies += [
+                    f"{account}/{mailbox.name}"
+                    for message in page.messages
+                    if message.id not in self.seen[account]
+                ]
+                self.seen[account] |= {message.id for message in page.messages}
+        return sorted(copies)
+
+    async def submit(self, login: str, sender: str) -> int:
+        """Log in at the submission port, and return the SMTP code that decides on the sender."""
+
+        def attempt() -> int:
+            with smtplib.SMTP("127.0.0.1", self.postfix.submission_port, "client", 30) as smtp:
+                try:
+                    smtp.login(login, PASSWORD)
+                except smtplib.SMTPAuthenticationError as error:
+                    return error.smtp_code
+                smtp.docmd("MAIL", f"FROM:<{sender}>")
+                return smtp.rcpt("friend@example.com")[0]
+
+        return await asyncio.to_thread(attempt)
+
+    def _transaction(self, recipient: str, subject: str) -> int:
+        with smtplib.SMTP("127.0.0.1", self.postfix.smtp_port, "client", 30) as smtp:
+            smtp.ehlo()
+            smtp.mail("stranger@example.com", [] if recipient.isascii() else ["SMTPUTF8"])
+            code, _ = smtp.docmd("RCPT", f"TO:<{recipient}>")
+            return smtp.data(f"Subject: {subject}\r\n\r\ntext\r\n")[0] if code == 250 else code
+
+
+@pytest.fixture
+def site(store: AsyncClient, postfix: Postfix) -> Site:
+    """Return the site. Tests share the store, so each uses names of its own."""
+    return Site(store, postfix)
+
+
+async def test_forward_and_keep_a_copy(site: Site) -> None:
+    """Every target receives exactly one copy, and the user can still log in and send."""
+    await site.create("alice", password=True)
+    await site.create("bob")
+    await site.alias("alice@example.org", "alice@example.org", "bob", "alice@example.com")
+    await site.alias("team@example.org", "alice", "bob")
+    for address in ("alice@example.org", "team@example.org"):
+        assert await site.send(address) == ["alice/INBOX", "alice@example.com", "bob/INBOX"]
+    assert await site.submit("alice@example.org", "alice@example.org") == 250
+
+
+async def test_forwarding_of_an_account_that_is_named_by_its_address(site: Site) -> None:
+    """Two users may forward to each other without a loop."""
+    dora, emil = "dora@example.org", "emil@example.org"
+    await site.create(dora)
+    await site.create(emil)
+    await site.alias(dora, dora, emil)
+    await site.alias(emil, emil, dora, "emil@example.com")
+    assert await site.send(dora) == [f"{dora}/INBOX", "emil@example.com", f"{emil}/INBOX"]
+
+
+async def test_extensions_survive_an_alias(site: Site) -> None:
+    """The extension selects a mailbox and reaches external targets. An empty one is ignored."""
+    await site.create("dave", "lists", "Work")
+    await site.alias("d.smith@example.org", "dave", "dave@example.com")
+    assert await site.send("d.smith+lists@example.org") == [
+        "dave+lists@example.com",
+        "dave/lists",
+    ]
+    assert "dave/Work" in await site.send("d.smith+Work@example.org")
+    assert await site.send("dave+Work@example.org") == ["dave/Work"]
+    assert await site.send("dave+@example.org") == ["dave/INBOX"]
+    assert await site.send("d.smith+@example.org") == ["dave/INBOX", "dave@example.com"]
+
+
+async def test_a_stranger_cannot_deliver_to_sent_or_trash(site: Site) -> None:
+    """Such mail goes to the INBOX, also through an alias."""
+    await site.create("gina")
+    await site.store.create_mailbox("gina", "sent", role=MailboxRole.SENT)
+    await site.store.create_mailbox("gina", "trash", role=MailboxRole.TRASH)
+    await site.alias("g@example.org", "gina")
+    for address in ("gina+sent@example.org", "g+trash@example.org"):
+        assert await site.send(address) == ["gina/INBOX"]
+
+
+async def test_letter_case_does_not_matter(site: Site) -> None:
+    """This also holds for an account and an alias that were created with capital letters."""
+    assert await site.send("hugo@example.org") == ["550"]
+    await site.create("Hugo", password=True)
+    await site.alias("Boss@Example.org", "Hugo")
+    for address in ("Hugo@example.org", "hugo@example.org", "HUGO@EXAMPLE.ORG", "boss@example.org"):
+        assert await site.send(address) == ["Hugo/INBOX"]
+    assert await site.submit("hugo@example.org", "BOSS@example.org") == 250
+
+
+async def test_international_domains_match_in_both_forms(site: Site) -> None:
+    """The form in which a name was created does not matter."""
+    await site.create("jörg@xn--bcher-kva.example")
+    await site.alias("shop@bücher.example", "Jörg@bücher.example")
+    for user, domain in itertools.product(
+        ("JÖRG", "shop"), ("bücher.example", "xn--bcher-kva.example")
+    ):
+        assert await site.send(f"{user}@{domain}") == ["jörg@xn--bcher-kva.example/INBOX"]
+
+
+async def test_quoted_local_parts(site: Site) -> None:
+    """A name with a blank or a comma is one recipient and one owner of its sender address."""
+    await site.create("ida", password=True)
+    await site.create("ida, jr", password=True)
+    await site.alias("junior@example.org", "ida, jr", '"i d"@example.com')
+    assert await site.send('"ida"@example.org') == ["ida/INBOX"]
+    assert await site.send('"ida, jr"@example.org') == ["ida, jr/INBOX"]
+    assert await site.send("junior@example.org") == ['"i d"@example.com', "ida, jr/INBOX"]
+    assert await site.submit("ida", "junior@example.org") == 553
+    assert await site.submit("ida, jr", "junior@example.org") == 250
+
+
+async def test_members_may_send_as_their_alias(site: Site) -> None:
+    """This also holds if the alias has external targets. Other users may not."""
+    await site.create("kim", password=True)
+    await site.create("leo", password=True)
+    await site.alias("info@example.org", "kim", "agency@example.com")
+    assert await site.submit("kim", "info@example.org") == 250
+    assert await site.submit("leo", "info@example.org") == 553
+
+
+async def test_a_catch_all_affects_delivery_only(site: Site) -> None:
+    """It takes no user's mail, and is neither a login name nor a sender address."""
+    await site.create("carl", password=True)
+    await site.create("mia")
+    await site.alias("@example.net", "carl")
+    try:
+        assert await site.send("whoever@example.net") == ["carl/INBOX"]
+        assert await site.send("mia@example.net") == ["mia/INBOX"]
+        assert await site.submit("carl", "whoever@example.net") == 553
+        assert await site.submit("whoever@example.net", "carl@example.net") == 535
+    finally:
+        await delete_alias(site.store, "@example.net")
+
+
+async def test_a_bare_target_is_the_account_of_that_name(site: Site) -> None:
+    """Another account that has the same local part in the alias's domain receives nothing."""
+    await site.create("carol")
+    await site.create("carol@example.net")
+    await site.alias("sales@example.net", "carol")
+    assert await site.send("sales@example.net") == ["carol/INBOX"]
+
+
+async def test_an_alias_without_a_target_is_refused(site: Site) -> None:
+    """Postfix does not accept mail that it could only bounce."""
+    await site.store.create_account("finn")
+    await site.alias("f@example.org", "finn")
+    await site.store.delete_account("finn")
+    assert await site.send("f@example.org") == ["550"]
