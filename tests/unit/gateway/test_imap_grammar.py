@@ -81,7 +81,7 @@ def test_commands_become_what_they_say() -> None:
         b"a1 FETCH 1 (FLAGS",
         b"a1 FETCH 1 BODY[MIME]",
         b"a1 FETCH 1 BODY[]<0.0>",
-        b"a1 SEARCH " + b"(" * 101 + b"ALL" + b")" * 101,
+        b"a1 SEARCH " + b"(" * 5000 + b"ALL" + b")" * 5000,
         b"a1 SEARCH " + b"NOT " * 5000 + b"ALL",
         b"a1 SEARCH SINCE 31-Feb-2000",
         b'a1 LOGIN "a\xff" b',
