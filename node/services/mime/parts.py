@@ -116,7 +116,7 @@ class _Parser:
     def _places(self, part: pb.BodyPart, start: int, body: int, end: int) -> None:
         part.header_offset_bytes, part.header_size_bytes = start, body - start
         part.body_offset_bytes, part.body_size_bytes = body, end - body
-        if part.type == "text" or (part.type, part.subtype) == ("message", "rfc822"):
+        if part.type == "text" or (part.type == "message" and part.subtype in ("rfc822", "global")):
             part.body_lines = self._raw.lines(body, end)
 
     def _children(self, part: pb.BodyPart, prefix: str, level: int) -> None:
