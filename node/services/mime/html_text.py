@@ -18,20 +18,41 @@ _BREAKS: Final = frozenset((
     "li", "main", "menu", "nav", "ol", "optgroup", "option", "p", "pre", "section", "select",
     "table", "tbody", "td", "textarea", "tfoot", "th", "thead", "tr", "ul",
 ))  # fmt: skip
+_LINKS: Final = frozenset(("a", "area"))
 _UNSEEN: Final = frozenset(("script", "style", "title", "xml"))
 # Each costs about a microsecond. Behind them all tags part words.
 TAGS_MAX: Final = 100_000
 
 _NAME = re.compile(r"/?([a-zA-Z][^\s/>]{0,32})")
 _ALT = re.compile(r"""\salt\s*=\s*(?:"([^"]*)|'([^']*)|([^\s"'>]+))""", re.IGNORECASE)
+_HREF = re.compile(r"""\shref\s*=\s*(?:"([^"]*)|'([^']*)|([^\s"'>]+))""", re.IGNORECASE)
+# In an attribute, "&copy=1" is a query parameter: a character reference needs its semicolon.
+_BARE_AMPERSAND = re.compile(r"&(?!#|\w{1,32};)")
 _OPEN_VALUE = re.compile(r'=\s*"[^"]*\Z')
 _TAG = re.compile(r"<[^<>]*>")
 # html.unescape() fails at those of more than 4,300 digits.
 _LONG_NUMBER = re.compile(r"&#[xX]?[0-9a-fA-F]{20,};?")
 
 
-def text_of(source: str) -> str:
-    return unescaped("".join(_texts(source)))
+def text_of(source: str, links: list[str] | None = None) -> str:
+    """Return the visible text, and append the targets of the links to `links` if it is given."""
+    return unescaped("".join(_texts(source, [] if links is None else links)))
+
+
+def _complete_tag(tag: str, text: str) -> tuple[str, str]:
+    """Return the tag and the text after it, if the ">" between them was inside a quoted value."""
+    if tag.count('"') % 2 and _OPEN_VALUE.search(tag):
+        value, _, rest = text.partition('"')
+        attributes, closes, behind = rest.partition(">")
+        if closes:
+            return f'{tag}>{value}"{attributes}', behind
+    return tag, text
+
+
+def _link_target(tag: str) -> str:
+    href = _HREF.search(tag)
+    target = href[1] or href[2] or href[3] or "" if href else ""
+    return unescaped(_BARE_AMPERSAND.sub("&amp;", target))
 
 
 def unescaped(text: str) -> str:
@@ -39,7 +60,7 @@ def unescaped(text: str) -> str:
     return html.unescape(_LONG_NUMBER.sub("", text)) if "&" in text else text
 
 
-def _texts(source: str) -> Iterator[str]:
+def _texts(source: str, links: list[str]) -> Iterator[str]:
     first, *pieces = source.split("<", TAGS_MAX)
     yield first
     rest = pieces.pop() if len(pieces) == TAGS_MAX else ""
@@ -65,9 +86,9 @@ def _texts(source: str) -> Iterator[str]:
         if name is None:
             yield text if tag[:1] in ("!", "?", "/") else f"<{piece}"
             continue
-        if tag.count('"') % 2 and _OPEN_VALUE.search(tag):  # a > in a value ends no tag
-            _, closes, behind = text.partition('"')[2].partition(">")
-            text = behind if closes else text
+        whole_tag, text = _complete_tag(tag, text)
+        if name[1].lower() in _LINKS and (target := _link_target(whole_tag)):
+            links.append(target)
         match name[1].lower():
             case "img" | "area":
                 alt = _ALT.search(tag)

@@ -137,7 +137,10 @@ def _text(found: _Part) -> str:
     charset = parameters.get("charset", "")
     if part.subtype in ("html", "enriched"):
         source = charsets.guessed(content, charset or charsets.of_html(content))
-        return text + html_text.text_of(source)
+        links: list[str] = []
+        text += html_text.text_of(source, links)
+        # The targets of links follow the text, so that they do not interrupt a phrase.
+        return "\n".join([text, *dict.fromkeys(links)])
     body = charsets.guessed(content, charset)
     if parameters.get("format", "").lower() == "flowed":
         body = _FLOWED.sub("" if parameters.get("delsp", "").lower() == "yes" else " ", body)
