@@ -8,6 +8,8 @@ import re
 from datetime import date
 from typing import Final
 
+OFFSET_MAX_S: Final = 100 * 3600  # A zone has two digits for its hours.
+
 _COMMON = re.compile(
     r"\s*(?:[A-Za-z]{3},\s*)?(\d{1,2})\s+([A-Za-z]{3})\s+([1-9]\d{3})\s+(\d\d):(\d\d)(?::(\d\d))?"
     r"\s+(?:([+-])(\d\d)(\d\d)|(?:GMT|UTC)\s*$)(?:\s|$)"
@@ -71,7 +73,19 @@ _EPOCH_DAY: Final = date(1970, 1, 1).toordinal()
 
 
 def time_ms(text: str) -> int | None:
-    """Since 1970; None: it cannot be read."""
+    """Return the time in milliseconds since 1970, or None if the text is not a date."""
+    parsed = _parse(text)
+    return parsed and parsed[0] - parsed[1] * 1000
+
+
+def local_time_ms(text: str) -> int | None:
+    """Return the time as `time_ms` does, but disregard the zone that the text names."""
+    parsed = _parse(text)
+    return parsed and parsed[0]
+
+
+def _parse(text: str) -> tuple[int, int] | None:
+    """Return the local time in milliseconds, and the zone's offset from UTC in seconds."""
     match = _COMMON.match(text)
     if match is None:
         return _slowly(text.translate(_NO_COMMENTS))
@@ -79,12 +93,10 @@ def time_ms(text: str) -> int | None:
     month = _MONTHS.get(name.lower())
     offset_s = int(hours) * 3600 + int(minutes) * 60 if sign else 0
     clock = int(hour), int(minute), int(second or 0)
-    return _since_epoch_ms(
-        int(year), month, int(day), clock, -offset_s if sign == "-" else offset_s
-    )
+    return _local_time(int(year), month, int(day), clock, -offset_s if sign == "-" else offset_s)
 
 
-def _slowly(text: str) -> int | None:
+def _slowly(text: str) -> tuple[int, int] | None:
     clock = _CLOCK.search(text) or _CLOCK_OF_DOTS.search(text)
     if clock is None:
         return None
@@ -104,7 +116,7 @@ def _slowly(text: str) -> int | None:
         offset_s = int(next((each for each in named if each is not None), 0) * 3600)
         offset_s += 3600 * (" DST" in after)
     day = _day(f"{before} {after}")
-    return day and _since_epoch_ms(*day, (hour, minute, second), offset_s)
+    return day and _local_time(*day, (hour, minute, second), offset_s)
 
 
 def _day(text: str) -> tuple[int, int, int] | None:
@@ -133,14 +145,14 @@ def _day(text: str) -> tuple[int, int, int] | None:
     return full, month, int(day)
 
 
-def _since_epoch_ms(
+def _local_time(
     year: int, month: int | None, day: int, clock: tuple[int, int, int], offset_s: int
-) -> int | None:
+) -> tuple[int, int] | None:
     hour, minute, second = clock
     if not (0 < year <= 9999 and month and 1 <= month <= 12 and 1 <= day <= 31):
         return None
-    if not (hour < 24 and minute < 60 and second <= 60 and abs(offset_s) < 360_000):
+    if not (hour < 24 and minute < 60 and second <= 60 and abs(offset_s) < OFFSET_MAX_S):
         return None
     # As calendar.timegm: a day or a second too many counts into what follows.
     days = date(year, month, 1).toordinal() - _EPOCH_DAY + day - 1
-    return (((days * 24 + hour) * 60 + minute) * 60 + second - offset_s) * 1000
+    return (((days * 24 + hour) * 60 + minute) * 60 + second) * 1000, offset_s

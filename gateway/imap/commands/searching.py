@@ -1,16 +1,16 @@
-"""SEARCH, with what it can return (RFC 9051 section 6.4.4); SORT and THREAD (RFC 5256)."""
+"""SEARCH (RFC 9051 section 6.4.4), SORT and THREAD (RFC 5256), and CANCELUPDATE (RFC 5267)."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from mailraft.client import MailraftError
+from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar.search import Key
+from mailraft.gateway.imap.grammar.search import BAD_CHARSET, BadCharsetError, Key, walk
 from mailraft.gateway.imap.mailbox import tables, uids
-from mailraft.gateway.imap.search import records, threads
+from mailraft.gateway.imap.search import results, sorting, threads
 from mailraft.gateway.imap.search.matching import matching
-from mailraft.gateway.imap.search.records import Record
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
@@ -18,140 +18,103 @@ if TYPE_CHECKING:
 
 async def _search(connection: Connection, command: c.Search) -> str:
     selected = connection.mailbox()
+    options = command.returned or frozenset()
+    if "UPDATE" in options:
+        connection.updates.check_tag(connection.tag)
     try:
-        await connection.tell_news(expunges=command.by_uid and not _has_numbers(command.key))
-        found, modseqs = await matching(connection.mail, selected, command.key)
-    finally:
-        # If it fails, a STORE $ that was sent ahead must not hit what an earlier search found.
-        if "SAVE" in (command.returned or ()):
+        await _search_and_respond(connection, command)
+    except (NoError, MailraftError):
+        # A pipelined STORE $ must not change what an earlier search found (RFC 5182 section 2.1).
+        if "SAVE" in options:
             selected.saved = []
-    if modseqs:
-        connection.enable_condstore()
-    if command.sort:
-        return await _sort(connection, command, found)
-    numbers = found if command.by_uid else selected.map.numbers(found)
-    returned = command.returned
-    if returned is None and "IMAP4REV2" in connection.enabled:
-        returned = frozenset({"ALL"})
-    if returned is None:
-        told = "".join(f" {number}" for number in uids.each(numbers))
-        if modseqs and found:
-            told += f" (MODSEQ {_highest(modseqs, found)})"
-        connection.out.untagged("SEARCH", told)
-        return "Searched"
-    if "UPDATE" in returned:
-        connection.updates.add(selected, connection.tag, command.key, command.by_uid, found)
-    if "SAVE" in returned:
-        selected.saved = _saved(returned, found)
-        if returned == {"SAVE"}:
-            return "Searched"
-    kind = " UID" if command.by_uid else ""
-    told = _returned(returned, numbers)
-    if command.partial:
-        told += _partial(command.partial, uids.cut(numbers, *command.partial))
-    if modseqs and found:
-        told += f" MODSEQ {_highest(modseqs, _saved(returned, found))}"
-    connection.out.untagged(f'ESEARCH (TAG "{connection.tag}"){kind}', told)
-    return "Searched"
+        raise
+    return "Sort completed" if command.sort else "Search completed"
 
 
-_SORT_BY: dict[str, Callable[[Record], Any]] = {
-    "ARRIVAL": lambda each: each.arrival,
-    "DATE": lambda each: each.sent,
-    "SUBJECT": lambda each: each.subject,
-    "FROM": lambda each: each.people[0],
-    "TO": lambda each: each.people[1],
-    "CC": lambda each: each.people[2],
-    "DISPLAYFROM": lambda each: each.people[3],
-    "DISPLAYTO": lambda each: each.people[4],
-}
-
-
-async def _sort(connection: Connection, command: c.Search, found: uids.Ranges) -> str:
+async def _search_and_respond(connection: Connection, command: c.Search) -> None:
     selected = connection.mailbox()
-    messages = await records.read(connection.mail, selected, found)
-    by = dict(_SORT_BY)
-    if {"SIZE", "-SIZE"} & set(command.sort):
-        sizes = await tables.sizes(connection.mail, selected, found)
-        by["SIZE"] = lambda each: sizes.get(each.uid, 0)
-    for key in reversed(command.sort):
-        messages.sort(key=by[key.removeprefix("-")], reverse=key.startswith("-"))
-    numbers = [each.uid if command.by_uid else selected.map.number(each.uid) for each in messages]
-    returned = command.returned
-    if returned is None:
-        connection.out.untagged("SORT", *(f" {number}" for number in numbers))
-        return "Sorted"
-    if "SAVE" in returned:
-        selected.saved = found
-    parts = []
-    if numbers:
-        parts += [f" MIN {numbers[0]}"] if "MIN" in returned else []
-        parts += [f" MAX {numbers[-1]}"] if "MAX" in returned else []
-        parts += [f" ALL {uids.written(uids.runs(numbers))}"] if "ALL" in returned else []
-    parts += [f" COUNT {len(numbers)}"] if "COUNT" in returned else []
-    if command.partial:
-        first, last = command.partial
-        parts.append(_partial(command.partial, uids.runs(numbers[first - 1 : last])))
-    if "UPDATE" in returned:
-        connection.updates.refuse(connection.tag, "What is sorted is not kept up to date")
-    kind = " UID" if command.by_uid else ""
-    connection.out.untagged(f'ESEARCH (TAG "{connection.tag}"){kind}', *parts)
-    return "Sorted"
+    options = command.returned or frozenset()
+    found, modseqs = await _find(connection, command.key, command.by_uid)
+    ordered = found
+    if command.sort:
+        order = await sorting.sort_messages(connection.mail, selected, found, command.sort)
+        ordered = await results.to_runs((uid, uid) for uid in order)
+    modseq = 0
+    if _has_modseq_key(command.key):
+        returned = await results.select_returned(command, ordered)
+        modseq = await _highest_modseq(connection, returned, modseqs)
+    if "UPDATE" in options and command.sort:
+        connection.updates.refuse(connection.tag, "Updates of sorted results are not supported")
+    elif "UPDATE" in options:
+        await connection.updates.add(selected, connection.tag, command.key, command.by_uid, found)
+    if "SAVE" in options:
+        selected.saved = await results.select_returned(command, ordered)
+    if options != {"SAVE"}:
+        await _respond(connection, command, ordered, modseq)
+
+
+async def _respond(
+    connection: Connection, command: c.Search, ordered: results.Runs, modseq: int
+) -> None:
+    if not command.by_uid:
+        number = connection.mailbox().map.number
+        ordered = await results.to_runs((number(first), number(last)) for first, last in ordered)
+    if command.returned is None and (command.sort or "IMAP4REV2" not in connection.enabled):
+        name = "SORT" if command.sort else "SEARCH"
+        numbers = await results.format_list(ordered)
+        connection.out.untagged(name, numbers, f" (MODSEQ {modseq})" if modseq else "")
+    else:
+        prefix = f'ESEARCH (TAG "{connection.tag}"){" UID" if command.by_uid else ""}'
+        data = await results.format_return_data(command, ordered)
+        connection.out.untagged(prefix, data, f" MODSEQ {modseq}" if modseq else "")
 
 
 async def _thread(connection: Connection, command: c.Thread) -> str:
     selected = connection.mailbox()
-    await connection.tell_news(expunges=command.by_uid and not _has_numbers(command.key))
-    found, _ = await matching(connection.mail, selected, command.key)
-    messages = await records.read(connection.mail, selected, found)
-    ordered = threads.by_subject if command.algorithm == "ORDEREDSUBJECT" else threads.by_references
-    told = threads.written(
-        ordered(messages),
-        lambda each: each.uid if command.by_uid else selected.map.number(each.uid),
-    )
-    connection.out.untagged("THREAD", f" {told}" if told else "")
-    return "Threaded"
+    found, _ = await _find(connection, command.key, command.by_uid)
+    envelopes = sorting.read_envelopes(connection.mail, selected, found)
+    number_of_uid = int if command.by_uid else selected.map.number
+    listed = await threads.thread_messages(command.algorithm, envelopes, number_of_uid)
+    connection.out.untagged("THREAD", f" {listed}" if listed else "")
+    return "Thread completed"
 
 
 async def _cancel_update(connection: Connection, command: c.CancelUpdate) -> str:
     connection.mailbox()
     for tag in command.tags:
         connection.updates.cancel(tag)
-    return "No more updates"
+    return "Updates cancelled"
 
 
-def _has_numbers(key: Key) -> bool:
-    """Whether sequence numbers are in it: no EXPUNGE may change what they mean."""
-    own = key.numbers is not None and not key.numbers.by_uid
-    return own or any(map(_has_numbers, key.keys))
+async def _find(
+    connection: Connection, key: Key, by_uid: bool
+) -> tuple[uids.Ranges, dict[int, int]]:
+    """Send pending untagged updates, and search the mailbox as the client then knows it."""
+    if key is BAD_CHARSET:
+        raise BadCharsetError
+    # An EXPUNGE response would change the meaning of the sequence numbers in the key.
+    has_sequence_numbers = any(each.numbers and not each.numbers.by_uid for each in walk(key))
+    await connection.tell_news(expunges=by_uid and not has_sequence_numbers)
+    if _has_modseq_key(key):
+        connection.enable_condstore()
+    return await matching(connection.mail, connection.mailbox(), key)
 
 
-def _partial(asked: tuple[int, int], numbers: uids.Ranges) -> str:
-    return f" PARTIAL ({asked[0]}:{asked[1]} {uids.written(numbers) or 'NIL'})"
+def _has_modseq_key(key: Key) -> bool:
+    return any(each.name == "MODSEQ" for each in walk(key))
 
 
-def _saved(returned: frozenset[str], found: uids.Ranges) -> uids.Ranges:
-    """What $ stands for (RFC 9051 section 6.4.4.1): all, unless only the first or last is asked."""
-    if not found or returned & {"ALL", "COUNT"} or not returned & {"MIN", "MAX"}:
-        return found
-    ends = [found[0][0]] if "MIN" in returned else []
-    ends += [found[-1][1]] if "MAX" in returned else []
-    return uids.of(ends)
-
-
-def _highest(modseqs: dict[int, int], found: uids.Ranges) -> int:
-    """Of the messages that are told (RFC 7162 section 3.1.5)."""
-    return max(modseqs.get(uid, 0) for uid in uids.each(found))
-
-
-def _returned(returned: frozenset[str], numbers: uids.Ranges) -> str:
-    parts = []
-    if numbers:
-        parts += [f" MIN {numbers[0][0]}"] if "MIN" in returned else []
-        parts += [f" MAX {numbers[-1][1]}"] if "MAX" in returned else []
-        parts += [f" ALL {uids.written(numbers)}"] if "ALL" in returned else []
-    parts += [f" COUNT {uids.count(numbers)}"] if "COUNT" in returned else []
-    return "".join(parts)
+async def _highest_modseq(
+    connection: Connection, returned: uids.Ranges, recent_modseqs: dict[int, int]
+) -> int:
+    """Return the highest MODSEQ of the returned messages, or 0 (RFC 7162 section 3.1.5)."""
+    highest = 0
+    async for batch in results.batches(uids.each(returned)):
+        highest = max(highest, *(recent_modseqs.get(uid, 0) for uid in batch))
+    if not highest:  # The search has read only the MODSEQs above its keys, as in NOT MODSEQ 7.
+        async for table in tables.read(connection.mail, connection.mailbox(), returned, ["MODSEQ"]):
+            highest = max([highest, *(int(each[1:-1]) for each in table.columns["MODSEQ"])])
+    return highest
 
 
 HANDLERS: dict[type, Handler] = {

@@ -1,28 +1,35 @@
-"""Search keys (RFC 9051 section 6.4.4) as a tree."""
+"""Parses search keys (RFC 9051 section 6.4.4) into a tree, without recursion."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from dataclasses import field as dataclass_field
 from datetime import date
 
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar.scanner import Numbers, Scanner
 
-LEVELS_MAX = 100  # phones ask for many messages by OR within OR
-KEYS_MAX = 200
+# Operators and parentheses count too. Parsing cannot yield, and so many take about 20 ms.
+KEYS_MAX = 4_096
 CHARSETS = ("US-ASCII", "UTF-8")
 _FLAGS = ("ANSWERED", "DELETED", "DRAFT", "FLAGGED", "SEEN")
-_TEXTS = ("BCC", "BODY", "CC", "FROM", "SUBJECT", "TEXT", "TO", "EMAILID", "THREADID")
+_TEXTS = ("BCC", "BODY", "CC", "FROM", "SUBJECT", "TEXT", "TO")
 _DATES = (
     *("BEFORE", "ON", "SINCE", "SENTBEFORE", "SENTON", "SENTSINCE"),
     *("SAVEDBEFORE", "SAVEDON", "SAVEDSINCE"),
 )
+_OPERAND_COUNTS = {"NOT": 1, "OR": 2}
+_OBJECT_ID = re.compile(r"[A-Za-z0-9_-]{1,255}")  # RFC 8474 section 7
 
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """name: as in the RFC, in upper case; AND, OR, NOT with keys below, FLAG with a flag's name,
-    SET with numbers, HEADER with a field in `field`. At most one value beside.
+    """A search key. `name` is the RFC's name in upper case, or AND, FLAG or SET.
+
+    AND, OR and NOT have operands in `keys`. FLAG has the flag in `text`. SET has `numbers`.
+    A tree can be thousands of levels deep: use `walk`, and do not hash or compare it.
     """
 
     name: str
@@ -34,103 +41,187 @@ class Key:
     numbers: Numbers | None = None
 
 
+class BadCharsetError(NoError):
+    """The search names a charset that is not supported."""
+
+    def __init__(self) -> None:
+        supported = " ".join(CHARSETS)
+        super().__init__(f"Supported charsets are {supported}", f"BADCHARSET ({supported})")
+
+
+# This stands for the keys of a command with SAVE and an unsupported charset. The handler refuses
+# that command, because it has to empty the saved result (RFC 5182 section 2.1).
+BAD_CHARSET = Key("BADCHARSET")
+
+
+@dataclass(slots=True)
+class _OpenOperator:
+    """An operator whose operands are still being parsed."""
+
+    name: str
+    operands: list[Key] = dataclass_field(default_factory=list)
+
+
+def walk(key: Key) -> Iterator[Key]:
+    """Yield all keys of a tree in the order in which they were written."""
+    pending = [key]
+    while pending:
+        key = pending.pop()
+        yield key
+        pending += reversed(key.keys)
+
+
+def replace_leaves(root: Key, replacement: Callable[[Key], Key]) -> Key:
+    """Return the tree with a replacement for each key that has no operands."""
+    built: list[Key] = []
+    for key in reversed(list(walk(root))):
+        operands = tuple(built.pop() for _ in key.keys)
+        built.append(Key(key.name, operands) if operands else replacement(key))
+    return built[0]
+
+
 def take_charset(words: Scanner) -> None:
-    """Raises NoError for one that is not known."""
-    charset = words.text().upper()
-    if charset not in CHARSETS:
-        known = " ".join(CHARSETS)
-        raise NoError(f"Ask in one of {known}", f"BADCHARSET ({known})")
+    """Read the name of a charset. Raise BadCharsetError if it is not supported."""
+    if words.text().upper() not in CHARSETS:
+        raise BadCharsetError
     words.space()
 
 
 def search_key(words: Scanner) -> Key:
-    """Everything up to the end of the command, all of which has to hold."""
-    parser = _Parser(words)
-    keys = [parser.key(0)]
-    while not words.at_end:
+    """Parse the rest of the command as search keys, all of which have to match."""
+    stack = [_OpenOperator("AND")]
+    for _ in range(KEYS_MAX):
+        if words.skip(b"("):
+            stack.append(_OpenOperator("AND"))
+            continue
+        name = "SET" if words.is_set() else words.atom()
+        if name in _OPERAND_COUNTS:
+            stack.append(_OpenOperator(name))
+        else:
+            stack[-1].operands.append(_parse_leaf(words, name))
+            _close_operators(words, stack)
+            if len(stack) == 1 and words.at_end:
+                return _flatten(_build(stack[0]))
         words.space()
-        keys.append(parser.key(0))
-    return _all(keys)
+    raise BadError(f"A search is limited to {KEYS_MAX} keys", "LIMIT")
 
 
-def _all(keys: list[Key]) -> Key:
-    return keys[0] if len(keys) == 1 else Key("AND", tuple(keys))
+def _close_operators(words: Scanner, stack: list[_OpenOperator]) -> None:
+    """Replace each operator that is complete with its key."""
+    while len(stack) > 1:
+        top = stack[-1]
+        count = _OPERAND_COUNTS.get(top.name)
+        if not (len(top.operands) == count if count else words.skip(b")")):
+            return
+        stack.pop()
+        stack[-1].operands.append(_build(top))
 
 
-class _Parser:
-    def __init__(self, words: Scanner) -> None:
-        self._words = words
-        self._count = 0
+def _build(operator: _OpenOperator) -> Key:
+    first = operator.operands[0]
+    if operator.name == "NOT":
+        return _negate(first)
+    return Key(operator.name, tuple(operator.operands)) if len(operator.operands) > 1 else first
 
-    def key(self, level: int) -> Key:
-        words = self._words
-        self._count += 1
-        if level > LEVELS_MAX or self._count > KEYS_MAX:
-            raise BadError("The search has too many conditions")
-        if words.peek(b"("):
-            return _all(words.listed(lambda: self.key(level + 1)))
-        if words.is_set():
-            return Key("SET", numbers=words.numbers(by_uid=False))
-        name = words.atom()
-        if name in ("ALL", "SAVEDATESUPPORTED"):
-            return Key("ALL")
-        if name in ("NEW", "RECENT", "OLD"):
-            return self._recent(name)
-        if name in _FLAGS:
-            return Key("FLAG", text="\\" + name.capitalize())
-        if name.startswith("UN") and name[2:] in _FLAGS:
-            return Key("NOT", (Key("FLAG", text="\\" + name[2:].capitalize()),))
+
+def _negate(key: Key) -> Key:
+    return key.keys[0] if key.name == "NOT" else Key("NOT", (key,))
+
+
+def _flatten(root: Key) -> Key:
+    """Merge each OR within an OR, and each AND within an AND, into the outer key."""
+    order: list[tuple[Key, int]] = []  # Each key that remains, with the number of its operands.
+    pending = [root]
+    while pending:
+        key = pending.pop()
+        nested, count = list(reversed(key.keys)), 0
+        while nested:
+            operand = nested.pop()
+            if operand.name == key.name:
+                nested += reversed(operand.keys)
+            else:
+                pending.append(operand)
+                count += 1
+        order.append((key, count))
+    built: list[Key] = []
+    for key, count in reversed(order):
+        if count:
+            built[-count:] = [Key(key.name, tuple(built[-count:]))]
+        else:
+            built.append(key)
+    return built[0]
+
+
+def _parse_leaf(words: Scanner, name: str) -> Key:
+    if name == "SET":
+        return Key("SET", numbers=words.numbers(by_uid=False))
+    if name in ("ALL", "SAVEDATESUPPORTED"):
+        return Key("ALL")
+    if name in ("RECENT", "OLD"):
+        return Key("RECENT") if name == "RECENT" else _negate(Key("RECENT"))
+    if name == "NEW":
+        return Key("AND", (Key("RECENT"), _negate(Key("FLAG", text="\\Seen"))))
+    if name.removeprefix("UN") in _FLAGS:
+        key = Key("FLAG", text="\\" + name.removeprefix("UN").capitalize())
+        return _negate(key) if name.startswith("UN") else key
+    parse_argument = _ARGUMENT_PARSERS.get(name)
+    if parse_argument is None:
+        raise BadError(f"Unknown search key {name}")
+    words.space()
+    return parse_argument(words, name)
+
+
+def _parse_keyword(words: Scanner, name: str) -> Key:
+    key = Key("FLAG", text=words.atom())
+    return key if name == "KEYWORD" else _negate(key)
+
+
+def _parse_text(words: Scanner, name: str) -> Key:
+    text = words.text()
+    return Key(name, text=text) if text else Key("ALL")
+
+
+def _parse_header(words: Scanner, name: str) -> Key:
+    field = words.text()
+    words.space()
+    text = words.text()
+    return Key(name, field=field, text=text) if field else _negate(Key("ALL"))
+
+
+def _parse_object_id(words: Scanner, name: str) -> Key:
+    text = words.text()
+    if not _OBJECT_ID.fullmatch(text):
+        raise BadError(f"{name} requires 1 to 255 letters, digits, underscores or hyphens")
+    return Key(name, text=text)
+
+
+def _parse_interval(words: Scanner, name: str) -> Key:
+    seconds = words.number(2**40)
+    if not seconds:  # RFC 5032 section 3
+        raise BadError(f"{name} requires an interval of at least one second")
+    return Key(name, number=seconds)
+
+
+def _parse_modseq(words: Scanner, name: str) -> Key:
+    """Skip the entry name and type, because all flags of a message share one MODSEQ."""
+    if words.peek(b'"'):
+        words.string()
         words.space()
-        return self._with_value(name, level)
+        words.atom()
+        words.space()
+    return Key(name, number=words.number(2**63 - 1))
 
-    @staticmethod
-    def _recent(name: str) -> Key:
-        recent = Key("RECENT")
-        if name == "NEW":
-            return Key("AND", (recent, Key("NOT", (Key("FLAG", text="\\Seen"),))))
-        return recent if name == "RECENT" else Key("NOT", (recent,))
 
-    def _with_value(self, name: str, level: int) -> Key:
-        words = self._words
-        if name in ("NOT", "OR"):
-            keys = [self.key(level + 1)]
-            if name == "OR":
-                words.space()
-                keys.append(self.key(level + 1))
-                keys = [
-                    one for each in keys for one in (each.keys if each.name == name else [each])
-                ]
-            return Key(name, tuple(keys))
-        if name in ("KEYWORD", "UNKEYWORD"):
-            key = Key("FLAG", text=words.atom())
-            return key if name == "KEYWORD" else Key("NOT", (key,))
-        if name in _TEXTS:
-            text = words.text()
-            return Key(name, text=text) if text else Key("ALL")
-        if name in _DATES:
-            return Key(name, day=words.date())
-        if name in ("LARGER", "SMALLER", "OLDER", "YOUNGER"):
-            return Key(name, number=words.number(2**40))
-        return self._with_words(name)
-
-    def _with_words(self, name: str) -> Key:
-        words = self._words
-        if name == "UID":
-            return Key("SET", numbers=words.numbers(by_uid=True))
-        if name == "HEADER":
-            field = words.text()
-            words.space()
-            return Key(name, field=field, text=words.text())
-        if name == "MODSEQ":
-            return self._modseq()
-        raise BadError(f"SEARCH knows no {name}")
-
-    def _modseq(self) -> Key:
-        """A flag's name may come first, and says nothing where all flags share one MODSEQ."""
-        words = self._words
-        if words.peek(b'"'):
-            words.string()
-            words.space()
-            words.atom()
-            words.space()
-        return Key("MODSEQ", number=words.number(2**63 - 1))
+_ARGUMENT_PARSERS: dict[str, Callable[[Scanner, str], Key]] = {
+    **dict.fromkeys(("KEYWORD", "UNKEYWORD"), _parse_keyword),
+    **dict.fromkeys(_TEXTS, _parse_text),
+    **dict.fromkeys(("EMAILID", "THREADID"), _parse_object_id),
+    **dict.fromkeys(("OLDER", "YOUNGER"), _parse_interval),
+    **dict.fromkeys(_DATES, lambda words, name: Key(name, day=words.date())),
+    **dict.fromkeys(
+        ("LARGER", "SMALLER"), lambda words, name: Key(name, number=words.number(2**63 - 1))
+    ),
+    "UID": lambda words, _: Key("SET", numbers=words.numbers(by_uid=True)),
+    "HEADER": _parse_header,
+    "MODSEQ": _parse_modseq,
+}

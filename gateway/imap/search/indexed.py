@@ -1,61 +1,69 @@
-"""Searches of flags, subjects and people in the mailbox's index: they find what the store would."""
+"""Searches flags, subjects and addresses in the mailbox index, with the store's results."""
 
 from __future__ import annotations
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.imap.grammar.search import Key
+from mailraft.gateway.imap.grammar.search import Key, walk
 from mailraft.gateway.imap.mailbox import flags, tables, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
 from mailraft.gateway.imap.message.values import ABSENT, CUT, SEARCHED
+from mailraft.gateway.pacing import Pacer
 from mailraft.wire import folding
 
-MESSAGES_MAX = 100_000  # of more an index may not keep the values, and the store is quicker then
-KEYS_MAX = 16  # each is a pass over a table, during which other connections wait
+MESSAGES_MAX = 100_000  # The index may not hold the values of more, and the store is faster then.
+KEYS_MAX = 16  # Each key is one pass over the values, in the gateway instead of the store.
 
 
 def can_find(key: Key, within: uids.Ranges) -> bool:
-    """Whether `find` is good for it."""
-    names = _names(key)
-    known = set(names) <= {"FLAGS", *SEARCHED}
-    return known and len(names) <= KEYS_MAX and uids.count(within) <= MESSAGES_MAX
+    """Return whether `find` supports this search."""
+    columns = _columns(key)
+    supported = set(columns) <= {"FLAGS", *SEARCHED}
+    return supported and len(columns) <= KEYS_MAX and uids.count(within) <= MESSAGES_MAX
 
 
 async def find(
     mail: AsyncClient, selected: Selected, key: Key, within: uids.Ranges
 ) -> tuple[uids.Ranges, uids.Ranges]:
-    """Those that match, and those of which only the store knows."""
-    found: set[int] = set()
-    unsure: set[int] = set()
-    async for table in tables.read(mail, selected, within, set(_names(key))):
-        found |= _matching(key, table)
-        for name in table.columns:
-            unsure |= _having(table, name, {CUT})
-    return uids.runs(sorted(found - unsure)), uids.runs(sorted(unsure))
+    """Return the UIDs that match, and those with truncated values that the store has to search."""
+    found: uids.Ranges = []
+    truncated: uids.Ranges = []
+    pacer = Pacer()
+    async for table in tables.read(mail, selected, within, set(_columns(key))):
+        cut = {uid for column in table.columns for uid in _select(table, column, {CUT})}
+        found += uids.runs(sorted(await _match(key, table, pacer) - cut))
+        truncated += uids.runs(sorted(cut))
+    return uids.joined(found), uids.joined(truncated)
 
 
-def _names(key: Key) -> list[str]:
-    if key.keys:
-        return [name for each in key.keys for name in _names(each)]
+def _columns(key: Key) -> list[str]:
+    return [_column(each) for each in walk(key) if not each.keys]
+
+
+def _column(key: Key) -> str:
     if key.name == "HEADER" and key.field.isascii() and key.field.upper() in SEARCHED:
-        return [key.field.upper()]
-    return ["FLAGS" if key.name == "FLAG" else key.name]
+        return key.field.upper()
+    return "FLAGS" if key.name == "FLAG" else key.name
 
 
-def _matching(key: Key, table: tables.Table) -> set[int]:
+async def _match(key: Key, table: tables.Table, pacer: Pacer) -> set[int]:
+    """Recursion is safe here, because the key fits into one filter of the store."""
     if key.keys:
-        first, *others = (_matching(each, table) for each in key.keys)
+        first, *others = [await _match(each, table, pacer) for each in key.keys]
         if key.name == "NOT":
             return set(table.uids) - first
         return first.intersection(*others) if key.name == "AND" else first.union(*others)
-    [name] = _names(key)
-    distinct = set(table.columns[name]) - {ABSENT}
-    if name == "FLAGS":
-        [flag] = flags.told(*flags.kept([key.text]))
-        return _having(table, name, {each for each in distinct if flag in flags.read(each)})
-    contains = folding.containing(key.text, name.lower())
-    return _having(table, name, {each for each in distinct if contains(each.decode())})
+    await pacer.checkpoint()
+    column = _column(key)
+    distinct = set(table.columns[column]) - {ABSENT}
+    if column == "FLAGS":
+        flag = flags.told(*flags.kept([key.text]))[0].lower()
+        return _select(
+            table, column, {each for each in distinct if flag in flags.read(each.lower())}
+        )
+    contains = folding.containing(key.text, column.lower())
+    return _select(table, column, {each for each in distinct if contains(each.decode())})
 
 
-def _having(table: tables.Table, name: str, wanted: set[bytes]) -> set[int]:
-    pairs = zip(table.uids, table.columns[name], strict=True)
+def _select(table: tables.Table, column: str, wanted: set[bytes]) -> set[int]:
+    pairs = zip(table.uids, table.columns[column], strict=True)
     return {uid for uid, value in pairs if value in wanted}

@@ -1,219 +1,234 @@
-"""Which messages of a mailbox a search means: the index answers or the store, all that it can in
-one filter, and sets of UIDs put together what is left.
+"""Finds the messages of a mailbox that match a search key.
+
+The mailbox index or the store evaluates as much of the key as fits into one filter. The gateway
+evaluates the remaining keys and combines the results as sets of UIDs.
 """
 
 from __future__ import annotations
 
-import re
 import time
-from collections.abc import Callable, Sequence
-from datetime import UTC, date, datetime
+from collections.abc import Generator
+from dataclasses import dataclass
+from typing import Final
 
 from mailraft.client import AsyncClient, MessageView
-from mailraft.gateway.imap.grammar.search import Key
-from mailraft.gateway.imap.mailbox import flags, tables, uids
+from mailraft.gateway.imap.grammar.search import Key, walk
+from mailraft.gateway.imap.mailbox import tables, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
-from mailraft.gateway.imap.search import indexed
-from mailraft.v1 import common_pb2, search_pb2
+from mailraft.gateway.imap.search import filters, indexed
+from mailraft.gateway.imap.search.filters import Query
+from mailraft.gateway.pacing import Pacer, paced
+from mailraft.v1.search_pb2 import FilterList, MessageFilter, TimeRange
+from mailraft.wire import dates
 
-_DAY_MS = 24 * 3600 * 1000
-_TEXTS = {
-    "BCC": search_pb2.TEXT_FIELD_BCC,
-    "BODY": search_pb2.TEXT_FIELD_BODY,
-    "CC": search_pb2.TEXT_FIELD_CC,
-    "FROM": search_pb2.TEXT_FIELD_FROM,
-    "SUBJECT": search_pb2.TEXT_FIELD_SUBJECT,
-    "TEXT": search_pb2.TEXT_FIELD_WHOLE,
-    "TO": search_pb2.TEXT_FIELD_TO,
-}
-_SIZES = ("LARGER", "SMALLER")
-_MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-_WRITTEN_DAY = re.compile(r"(?:\A|[\s,])(\d{1,2})\s+([A-Za-z]{3})[a-z]*\s+(\d{2,4})(?!\d)")
-_RANGES_MAX, _LEVELS_MAX = 500, 12  # that a filter can hold beside its conditions
+_SMALL_OPERATION: Final = 16  # An operation of fewer steps keeps the order of its operands.
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Operation:
+    """An AND, OR or NOT that the gateway evaluates. `steps` counts all steps in its tree."""
+
+    operator: str
+    operands: list[_Step]
+    steps: int
+
+
+_Step = Key | Query | _Operation
+# An evaluation yields an operand with the UIDs to search, and is sent the UIDs that match.
+_Evaluation = Generator[tuple[_Step, uids.Ranges], uids.Ranges, uids.Ranges]
 
 
 async def matching(
     mail: AsyncClient, selected: Selected, key: Key, within: uids.Ranges | None = None
 ) -> tuple[uids.Ranges, dict[int, int]]:
-    """The UIDs, of messages that the client knows; and their MODSEQs, if it asked by these.
+    """Return the matching UIDs that the client knows, and the MODSEQs that MODSEQ keys have read.
 
-    Among all of them it is as new as the connection's last news. Within some the store is asked.
+    Without `within`, the result is at least as recent as the connection's last untagged updates.
+    With it, only these UIDs are searched, and the store is asked instead of the index.
     """
-    search = _Matching(mail, selected, by_index=within is None)
-    return await search.find(key, selected.map.ranges if within is None else within), search.modseqs
+    search = _Search(mail, selected, key, use_index=within is None)
+    found = await search.run(await _plan(key), selected.map.ranges if within is None else within)
+    return found, search.modseqs or {}
 
 
-class _Matching:
-    def __init__(self, mail: AsyncClient, selected: Selected, *, by_index: bool) -> None:
-        self._mail, self._selected, self._by_index = mail, selected, by_index
-        self.modseqs: dict[int, int] = {}
+async def _plan(root: Key) -> _Step:
+    now_s = int(time.time())
+    planned: list[_Step] = []
+    async for key in paced(reversed(list(walk(root)))):  # Operands come before their operator.
+        if key.keys:
+            planned.append(_plan_operation(key.name, [planned.pop() for _ in key.keys]))
+        else:
+            planned.append(filters.translate(key, now_s) or key)
+    return planned[0]
 
-    async def find(self, key: Key, within: uids.Ranges) -> uids.Ranges:
-        """Those of `within` that match."""
-        if not within or key.name == "ALL":
-            return within
-        if key.name == "RECENT":
-            return uids.common(self._selected.recent, within)
-        if key.numbers is not None:
-            return uids.common(self._selected.find(key.numbers, any_number=True), within)
-        if (only := _filter(key)) is not None:
-            return await self._find_filtered(key, only, within)
-        if key.name == "AND":
-            return await self._find_all(key.keys, within)
-        if key.name == "OR":
-            return uids.joined(
-                [pair for each in key.keys for pair in await self.find(each, within)]
-            )
-        if key.name == "NOT":
-            return uids.without(within, await self.find(key.keys[0], within))
-        by = {"MODSEQ": self._find_changed, **dict.fromkeys(_SIZES, self._find_sized)}
-        return await by.get(key.name, self._find_sent)(key, within)
 
-    async def _find_filtered(
-        self, key: Key, only: search_pb2.MessageFilter, within: uids.Ranges
-    ) -> uids.Ranges:
-        found: uids.Ranges = []
-        if self._by_index and indexed.can_find(key, within):
-            found, within = await indexed.find(self._mail, self._selected, key, within)
-        return uids.added(found, await self._ask(only, within))
+def _plan_operation(operator: str, operands: list[_Step]) -> _Step:
+    queries = [each for each in operands if isinstance(each, Query)]
+    if operator == "NOT":
+        if queries and (negated := filters.negate(queries[0])):
+            return negated
+    else:
+        # Sets cost nothing, and they reduce what the store has to read for an AND.
+        others = [each for each in operands if not isinstance(each, Query)]
+        others.sort(key=lambda each: not (isinstance(each, Key) and each.name == "SET"))
+        operands = [*others, *filters.combine(operator, queries)]
+        if len(operands) == 1:
+            return operands[0]
+    sizes = [each.steps if isinstance(each, _Operation) else 1 for each in operands]
+    if max(sizes) > _SMALL_OPERATION:
+        # With the largest operand first, only log n operations hold a partial result at a time.
+        operands.insert(0, operands.pop(sizes.index(max(sizes))))
+    return _Operation(operator, operands, 1 + sum(sizes))
 
-    async def _find_all(self, keys: Sequence[Key], within: uids.Ranges) -> uids.Ranges:
-        """Sets first, which cost nothing; then everything that the store answers, in one call."""
-        asked = {key: only for key in keys if (only := _filter(key)) is not None}
-        others = [key for key in keys if key not in asked]
-        for key in sorted(others, key=lambda each: each.name != "SET"):
-            within = await self.find(key, within)
-        if not asked:
-            return within
-        only = search_pb2.MessageFilter(all_of=search_pb2.FilterList(filters=asked.values()))
-        return await self._find_filtered(Key("AND", tuple(asked)), only, within)
 
-    async def _ask(self, only: search_pb2.MessageFilter, within: uids.Ranges) -> uids.Ranges:
+def _evaluate(operation: _Operation, within: uids.Ranges) -> _Evaluation:
+    if operation.operator == "NOT":
+        return uids.without(within, (yield operation.operands[0], within))
+    if operation.operator == "AND":
+        for operand in operation.operands:
+            within = yield operand, within
+        return within
+    found: uids.Ranges = []
+    unmerged: uids.Ranges = []
+    for operand in operation.operands:
+        unmerged += yield operand, within
+        if len(unmerged) > len(found):  # Merging after each operand would be quadratic.
+            found, unmerged = uids.joined(found + unmerged), []
+    return uids.joined(found + unmerged)
+
+
+class _Search:
+    """Holds the state of one search."""
+
+    def __init__(self, mail: AsyncClient, selected: Selected, key: Key, *, use_index: bool) -> None:
+        self._mail, self._selected, self._key, self._use_index = mail, selected, key, use_index
+        self._pacer = Pacer()
+        self._uids_by_email_id: dict[bytes, uids.Ranges] | None = None
+        self.modseqs: dict[int, int] | None = None
+
+    async def run(self, step: _Step, within: uids.Ranges) -> uids.Ranges:
+        """Evaluate a plan with an explicit stack, because clients nest keys hundreds deep."""
+        stack: list[_Evaluation] = []
+        while True:
+            if isinstance(step, _Operation):
+                stack.append(_evaluate(step, within))
+                step, within = next(stack[-1])
+                continue
+            found = await self._find(step, within) if within else []
+            while stack:
+                await self._pacer.checkpoint()
+                try:
+                    step, within = stack[-1].send(found)
+                    break
+                except StopIteration as finished:
+                    found = finished.value
+                    stack.pop()
+            else:
+                return found
+
+    async def _find(self, step: Key | Query, within: uids.Ranges) -> uids.Ranges:
+        if isinstance(step, Query):
+            found: uids.Ranges = []
+            if self._use_index and indexed.can_find(step.key, within):
+                found, within = await indexed.find(self._mail, self._selected, step.key, within)
+            return uids.added(found, await self._ask_store(step.filter, within))
+        if step.numbers is not None:
+            return uids.common(self._selected.find(step.numbers, any_number=True), within)
+        match step.name:
+            case "ALL":
+                return within
+            case "RECENT":
+                return uids.common(self._selected.recent, within)
+            case "MODSEQ":
+                return await self._find_by_modseq(step, within)
+            case "EMAILID":
+                return await self._find_by_email_id(step, within)
+            case "LARGER" | "SMALLER":
+                return await self._find_by_size(step, within)
+            case _:
+                return await self._find_by_sent_date(step, within)
+
+    async def _ask_store(self, condition: MessageFilter, within: uids.Ranges) -> uids.Ranges:
         if not within:
             return []
         selected = self._selected
         if within != selected.map.ranges:
-            span = within if len(within) <= _RANGES_MAX else [(within[0][0], within[-1][1])]
-            meant = search_pb2.MessageFilter(uid_set=selected.uid_sets(span)[0])
-            only = search_pb2.MessageFilter(all_of=search_pb2.FilterList(filters=[meant, only]))
-        found = await self._mail.search_uids(selected.account, only, selected.mailbox_id)
+            is_short = len(within) <= filters.UID_RANGES_MAX
+            span = within if is_short else [(within[0][0], within[-1][1])]
+            in_span = MessageFilter(uid_set=selected.uid_sets(span)[0])
+            condition = MessageFilter(all_of=FilterList(filters=[in_span, condition]))
+        found = await self._mail.search_uids(selected.account, condition, selected.mailbox_id)
         return uids.common(list(found), within)
 
-    async def _find_sized(self, key: Key, within: uids.Ranges) -> uids.Ranges:
-        """By RFC822.SIZE, which is the stored size at least, and twice that at most."""
+    async def _find_by_size(self, key: Key, within: uids.Ranges) -> uids.Ranges:
+        """Compare RFC822.SIZE, which lies between the stored size and twice that size."""
         least = key.number + (key.name == "LARGER")
-        maybe = await self._ask(search_pb2.MessageFilter(size_min_bytes=least // 2), within)
-        large = await self._ask(search_pb2.MessageFilter(size_min_bytes=least), maybe)
-        sizes = await tables.sizes(self._mail, self._selected, uids.without(maybe, large))
-        large = uids.added(large, uids.of(uid for uid, size in sizes.items() if size >= least))
+        candidates = await self._ask_store(MessageFilter(size_min_bytes=least // 2), within)
+        large = await self._ask_store(MessageFilter(size_min_bytes=least), candidates)
+        sizes = await tables.sizes(self._mail, self._selected, uids.without(candidates, large))
+        large = uids.added(large, await self._select_at_least(sizes, least))
         if key.name == "LARGER":
             return large
         return uids.without(within, uids.added(large, self._selected.gone))
 
-    async def _find_changed(self, key: Key, within: uids.Ranges) -> uids.Ranges:
-        _, changed = await self._selected.changes_since(self._mail, max(key.number - 1, 0))
-        self.modseqs |= {each.uid: each.modseq for each in changed}
-        return uids.common(uids.of(each.uid for each in changed), within)
+    async def _find_by_email_id(self, key: Key, within: uids.Ranges) -> uids.Ranges:
+        """Compare with what FETCH returns, because a copy has its own ID in the store."""
+        if self._uids_by_email_id is None:
+            keys = (each for each in walk(self._key) if each.name == "EMAILID")
+            self._uids_by_email_id = {f"({each.text})".encode(): [] for each in keys}
+            selected = self._selected
+            async for table in tables.read(self._mail, selected, selected.map.ranges, ["EMAILID"]):
+                for uid, email_id in zip(table.uids, table.columns["EMAILID"], strict=True):
+                    if email_id in self._uids_by_email_id:
+                        _append_uid(self._uids_by_email_id[email_id], uid)
+        return uids.common(self._uids_by_email_id[f"({key.text})".encode()], within)
 
-    async def _find_sent(self, key: Key, within: uids.Ranges) -> uids.Ranges:
-        """By the day that the header says, wherever it was written (RFC 9051 section 6.4.4)."""
-        assert key.day is not None, "what is left has a day"
-        begin_ms = _ms(key.day)
-        near = search_pb2.TimeRange(from_ms=begin_ms - _DAY_MS, below_ms=begin_ms + 2 * _DAY_MS)
-        if key.name == "SENTBEFORE":
-            near.ClearField("from_ms")
-        elif key.name == "SENTSINCE":
-            near.ClearField("below_ms")
-        only = search_pb2.MessageFilter(sent=near)
-        holds = _COMPARE[key.name.removeprefix("SENT")]
-        found: list[int] = []
-        selected = self._selected
-        near_uids = await self._ask(only, within)
-        async for message in selected.messages(self._mail, near_uids, MessageView.ENVELOPE):
-            day = written_day(message.derived.envelope.date)
-            if day is not None and holds(day, key.day):
-                found.append(selected.membership(message).uid)
-        return uids.common(uids.of(found), within)
+    async def _find_by_modseq(self, key: Key, within: uids.Ranges) -> uids.Ranges:
+        if self.modseqs is None:
+            lowest = min(each.number for each in walk(self._key) if each.name == "MODSEQ")
+            _, changed = await self._selected.changes_since(self._mail, max(lowest - 1, 0))
+            self.modseqs = {each.uid: each.modseq async for each in paced(changed)}
+        return uids.common(await self._select_at_least(self.modseqs, key.number), within)
 
+    async def _select_at_least(self, values: dict[int, int], least: int) -> uids.Ranges:
+        """Return the UIDs whose value is at least `least`."""
+        found: uids.Ranges = []
+        async for uid in paced(sorted(values)):
+            if values[uid] >= least:
+                _append_uid(found, uid)
+        return found
 
-_COMPARE: dict[str, Callable[[date, date], bool]] = {
-    "BEFORE": lambda one, other: one < other,
-    "ON": lambda one, other: one == other,
-    "SINCE": lambda one, other: one >= other,
-}
-
-
-def written_day(text: str) -> date | None:
-    """The day in a Date field, without a look at its zone."""
-    found = _WRITTEN_DAY.search(text)
-    if not found or found[2].lower() not in _MONTHS:
-        return None
-    year = int(found[3])
-    if len(found[3]) < 4:  # RFC 5322 section 4.3
-        year += 2000 if year < 50 else 1900
-    try:
-        return date(year, _MONTHS.index(found[2].lower()) + 1, int(found[1]))
-    except ValueError:
-        return None
-
-
-def _ms(day: date) -> int:
-    return int(datetime(day.year, day.month, day.day, tzinfo=UTC).timestamp()) * 1000
+    async def _find_by_sent_date(self, key: Key, within: uids.Ranges) -> uids.Ranges:
+        """Compare the day in the Date field, disregarding its zone (RFC 9051 section 6.4.4)."""
+        # The store compares UTC times, so only messages near the day have to be read.
+        margin_ms = dates.OFFSET_MAX_S * 1000
+        candidates = await self._ask_store(
+            MessageFilter(sent=filters.day_range(key, margin_ms)), within
+        )
+        certain: uids.Ranges = []
+        if key.name != "SENTON":
+            far = MessageFilter(sent=filters.day_range(key, -margin_ms))
+            certain = await self._ask_store(far, candidates)
+        selected, days = self._selected, filters.day_range(key)
+        found: uids.Ranges = []
+        uncertain = uids.without(candidates, certain)
+        async for message in selected.messages(self._mail, uncertain, MessageView.ENVELOPE):
+            local_ms = dates.local_time_ms(message.derived.envelope.date)
+            if local_ms is not None and _contains(days, local_ms):
+                _append_uid(found, selected.membership(message).uid)
+            await self._pacer.checkpoint()
+        return uids.added(certain, found)
 
 
-def _filter(key: Key, level: int = 0) -> search_pb2.MessageFilter | None:
-    """The same for the store, None where that cannot say it."""
-    new = search_pb2.MessageFilter
-    if key.keys and level < _LEVELS_MAX:
-        below = [_filter(each, level + 1) for each in key.keys]
-        filters = search_pb2.FilterList(filters=[each for each in below if each is not None])
-        if len(filters.filters) < len(below):
-            return None
-        if key.name == "NOT":
-            return new(none_of=filters)
-        return new(all_of=filters) if key.name == "AND" else new(any_of=filters)
-    if key.name in _TEXTS:
-        return new(text=search_pb2.TextMatch(field=_TEXTS[key.name], value=key.text))
-    say = _FILTERS.get(key.name)
-    return say(key) if say else None
+def _contains(times: TimeRange, time_ms: int) -> bool:
+    if times.HasField("from_ms") and time_ms < times.from_ms:
+        return False
+    return not times.HasField("below_ms") or time_ms < times.below_ms
 
 
-def _flag(key: Key) -> search_pb2.MessageFilter:
-    keywords, deleted = flags.kept([key.text])
-    if deleted:
-        return search_pb2.MessageFilter(deleted=True)
-    return search_pb2.MessageFilter(has_keyword=keywords[0])
-
-
-def _ago_ms(key: Key) -> int:
-    return int(time.time() - key.number) * 1000
-
-
-_FILTERS: dict[str, Callable[[Key], search_pb2.MessageFilter]] = {
-    "FLAG": _flag,
-    "HEADER": lambda key: search_pb2.MessageFilter(
-        header=search_pb2.HeaderMatch(name=key.field, value=key.text)
-    ),
-    "OLDER": lambda key: search_pb2.MessageFilter(
-        received=search_pb2.TimeRange(below_ms=_ago_ms(key))
-    ),
-    "YOUNGER": lambda key: search_pb2.MessageFilter(
-        received=search_pb2.TimeRange(from_ms=_ago_ms(key))
-    ),
-    "EMAILID": lambda key: search_pb2.MessageFilter(ids=common_pb2.MessageIds(ids=[key.text])),
-    "THREADID": lambda key: search_pb2.MessageFilter(thread_id=key.text),
-}
-for _name in ("BEFORE", "ON", "SINCE"):
-    _FILTERS[_name] = lambda key: search_pb2.MessageFilter(received=_days(key))
-    _FILTERS[f"SAVED{_name}"] = lambda key: search_pb2.MessageFilter(saved=_days(key))
-
-
-def _days(key: Key) -> search_pb2.TimeRange:
-    assert key.day is not None, "these keys have a day"
-    begin_ms, end_ms = _ms(key.day), _ms(key.day) + _DAY_MS
-    name = key.name.removeprefix("SAVED")
-    if name == "BEFORE":
-        return search_pb2.TimeRange(below_ms=begin_ms)
-    if name == "SINCE":
-        return search_pb2.TimeRange(from_ms=begin_ms)
-    return search_pb2.TimeRange(from_ms=begin_ms, below_ms=end_ms)
+def _append_uid(ranges: uids.Ranges, uid: int) -> None:
+    """Add a UID that is above all others."""
+    if ranges and ranges[-1][1] == uid - 1:
+        ranges[-1] = (ranges[-1][0], uid)
+    else:
+        ranges.append((uid, uid))

@@ -1,35 +1,31 @@
-"""What a subject is about, without Re: and the like (RFC 5256 section 2.1)."""
+"""Extracts the base subject of a message (RFC 5256 section 2.1) in linear time."""
 
 from __future__ import annotations
 
 import re
 
-_SPACES = re.compile(r"[ \t\r\n]+")
-_TRAILER = re.compile(r"(?:\(fwd\)| )+\Z", re.IGNORECASE)
-_LEADER = re.compile(r" +|(?:\[[^\[\]]*\] *)*(?:re|fwd?) *(?:\[[^\[\]]*\] *)?:", re.IGNORECASE)
+_WHITESPACE = re.compile(r"[ \t\r\n]+")
+_REPLY_PREFIX = re.compile(r"(?:re|fwd?) *(?:\[[^\[\]]*\] *)?:", re.IGNORECASE)
 _BLOB = re.compile(r"\[[^\[\]]*\] *")
 
 
 def base_subject(subject: str) -> tuple[str, bool]:
-    """It, and whether the message answers or passes on another."""
-    text, answers = _SPACES.sub(" ", subject), False
-    while True:
-        kept = _TRAILER.sub("", text)
-        answers = answers or "(" in text[len(kept) :]
-        text, led = _without_leaders(kept)
-        answers = answers or led
-        if not (text[:5].lower() == "[fwd:" and text.endswith("]")):
-            return text, answers
-        text, answers = text[5:-1], True
-
-
-def _without_leaders(text: str) -> tuple[str, bool]:
-    answers, at = False, 0
-    while True:
-        if leader := _LEADER.match(text, at):
-            answers = answers or leader[0].endswith(":")
-            at = leader.end()
-        elif (blob := _BLOB.match(text, at)) and blob.end() < len(text):
-            at = blob.end()
+    """Return the base subject, and whether the subject marks a reply or a forward."""
+    text = _WHITESPACE.sub(" ", subject)
+    start, end, is_reply = 0, len(text), False
+    while start < end:
+        if text[end - 1] == " ":
+            end -= 1
+        elif text[max(start, end - 5) : end].lower() == "(fwd)":
+            end, is_reply = end - 5, True
+        elif text[start] == " ":
+            start += 1
+        elif prefix := _REPLY_PREFIX.match(text, start, end):
+            start, is_reply = prefix.end(), True
+        elif (blob := _BLOB.match(text, start, end)) and blob.end() < end:
+            start = blob.end()
+        elif text[start : start + 5].lower() == "[fwd:" and text[end - 1] == "]":
+            start, end, is_reply = start + 5, end - 1, True
         else:
-            return text[at:], answers
+            break
+    return text[start:end], is_reply

@@ -1,194 +1,229 @@
-"""Threads of messages (RFC 5256 section 3). Pure, and without recursion: they may be deep."""
+"""The threading algorithms: ORDEREDSUBJECT and REFERENCES (RFC 5256 section 3), and REFS.
+
+REFS (draft-ietf-morg-inthread) is REFERENCES without the grouping by subject, and it orders threads
+by their latest arrival. All algorithms take n log n time and use no recursion, because senders
+choose the shape of a thread.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import groupby
+from collections.abc import AsyncIterable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
-from mailraft.gateway.imap.search.records import Record
+from mailraft.gateway.imap.search.collation import collation_key
+from mailraft.gateway.imap.search.forest import NO_NODE, Forest
+from mailraft.gateway.imap.search.sorting import arrival_time_s, sent_time_s, sort_paced
+from mailraft.gateway.imap.search.subjects import base_subject
+from mailraft.gateway.pacing import Pacer, paced
+from mailraft.v1 import message_pb2
 
-_LEVELS_MAX = 1000  # that are looked through for a loop: an answer further down begins a thread
+# This bounds memory. Once so many message IDs are known, a message adds only its own ID and its
+# parent's, as if its sender had truncated the References field.
+MESSAGE_IDS_MAX: Final = 300_000
+_OPEN, _CLOSE = -1, -2  # These mark the parentheses between nodes while a response is formatted.
 
-
-class Node:
-    """A message with its answers; without a record one that is not there."""
-
-    __slots__ = ("children", "parent", "record")
-
-    def __init__(self, record: Record | None = None) -> None:
-        self.record = record
-        self.parent: Node | None = None
-        self.children: list[Node] = []
-
-    @property
-    def first(self) -> Record:
-        """Its record, or that of its first child."""
-        at = self
-        while at.record is None:
-            at = at.children[0]
-        return at.record
-
-    def adopt(self, child: Node) -> None:
-        """Makes it a child, wherever it was."""
-        child.leave()
-        child.parent = self
-        self.children.append(child)
-
-    def leave(self) -> None:
-        """Has no parent from now on."""
-        if self.parent is not None:
-            self.parent.children.remove(self)
-            self.parent = None
-
-    def may_adopt(self, child: Node) -> bool:
-        """Whether no loop would come of it."""
-        at: Node | None = self
-        for _ in range(_LEVELS_MAX):
-            if at is None:
-                return True
-            if at is child:
-                return False
-            at = at.parent
-        return False
+Envelopes = AsyncIterable[tuple[int, message_pb2.Message]]
 
 
-def by_subject(records: Iterable[Record]) -> list[Node]:
-    """ORDEREDSUBJECT: all others of a subject answer its first."""
-    threads = []
-    ordered = sorted(records, key=lambda each: (each.subject, each.sent, each.uid))
-    for _, group in groupby(ordered, key=lambda each: each.subject):
-        root, *others = (Node(each) for each in group)
-        for each in others:
-            root.adopt(each)
-        threads.append(root)
-    return sorted(threads, key=_age)
+class _Summary(NamedTuple):
+    """The values of a message that threading compares. The natural order is by sent date."""
+
+    sent_s: int
+    uid: int
+    arrival_s: int
+    subject: bytes
+    is_reply: bool
 
 
-def by_references(records: Iterable[Record]) -> list[Node]:
-    """REFERENCES: by who answers whom, then by subject where that is not said."""
-    roots = _pruned(_linked(records))
-    _sort(roots)
-    roots = _merged(sorted(roots, key=_age))
-    _sort(roots)
-    return sorted(roots, key=_age)
+@dataclass(slots=True)
+class _Threads:
+    """Trees of numbered nodes. A node without a message is a dummy, and only roots are dummies."""
+
+    roots: list[int] = field(default_factory=list)
+    messages: dict[int, _Summary] = field(default_factory=dict)
+    children: dict[int, list[int]] = field(default_factory=dict)
+
+    def first_message(self, node: int) -> _Summary:
+        """Return the node's message, or that of a dummy's first child."""
+        return self.messages.get(node) or self.messages[self.children[node][0]]
+
+    def add_child(self, parent: int, child: int) -> None:
+        self.children.setdefault(parent, []).append(child)
+
+    async def sort(self) -> None:
+        """Order all siblings by sent date."""
+        async for node, siblings in paced(self.children.items()):
+            if len(siblings) > 1:
+                self.children[node] = await sort_paced(siblings, self.messages.__getitem__)
+        self.roots = await sort_paced(self.roots, self.first_message)
 
 
-def _age(node: Node) -> tuple[int, int]:
-    return node.first.sent, node.first.uid
+async def thread_messages(
+    algorithm: str, envelopes: Envelopes, number_of_uid: Callable[[int], int]
+) -> str:
+    """Thread messages that arrive in UID order, and return a list such as (1)(2 3 (4)(5))."""
+    if algorithm == "ORDEREDSUBJECT":
+        return await _format(await _group_by_subject(envelopes), number_of_uid)
+    forest = Forest()
+    threads = await _prune_dummies(forest, await _link_references(forest, envelopes))
+    await threads.sort()
+    if algorithm == "REFS":
+        await _sort_by_latest_arrival(threads)
+    else:
+        await _merge_by_subject(threads, forest.add_node)
+        await threads.sort()
+    return await _format(threads, number_of_uid)
 
 
-def _linked(records: Iterable[Record]) -> list[Node]:
-    """Step 1 and 2 of the RFC: the roots."""
-    by_id: dict[str, Node] = {}
-    nodes: list[Node] = []
-    for record in records:
-        node = by_id.get(record.message_id) if record.message_id else None
-        if node is None or node.record is not None:
-            node = Node()
-            nodes.append(node)
-            if record.message_id:
-                by_id.setdefault(record.message_id, node)
-        node.record = record
-        above: Node | None = None
-        for reference in record.references:
-            at = by_id.get(reference)
-            if at is None:
-                at = by_id[reference] = Node()
-                nodes.append(at)
-            if above is not None and at.parent is None and above.may_adopt(at):
-                above.adopt(at)
-            above = at
-        # Its own references say more than those of others, which may have been cut.
-        node.leave()
-        if above is not None and above.may_adopt(node):
-            above.adopt(node)
-    return [node for node in nodes if node.parent is None]
+def _summarize(uid: int, message: message_pb2.Message) -> _Summary:
+    subject, is_reply = base_subject(message.derived.envelope.subject)
+    sent_s, arrival_s = sent_time_s(message), arrival_time_s(message)
+    return _Summary(sent_s, uid, arrival_s, collation_key(subject), is_reply)
 
 
-def _below(roots: Iterable[Node]) -> Iterator[Node]:
-    """All of them, each after its children."""
-    ordered: list[Node] = []
-    waiting = list(roots)
-    while waiting:
-        node = waiting.pop()
-        ordered.append(node)
-        waiting += node.children
-    return reversed(ordered)
-
-
-def _pruned(roots: list[Node]) -> list[Node]:
-    """Step 3: without messages that are not there, but for roots that hold several together."""
-    top = Node()
-    for root in roots:
-        top.adopt(root)
-    for node in _below(roots):
-        if node.record is not None or (node.parent is top and len(node.children) > 1):
-            continue
-        assert node.parent is not None, "all are below the top"
-        siblings = node.parent.children
-        at = siblings.index(node)
-        for child in node.children:
-            child.parent = node.parent
-        siblings[at : at + 1] = node.children
-    for root in top.children:
-        root.parent = None
-    return top.children
-
-
-def _merged(roots: list[Node]) -> list[Node]:
-    """Step 5: threads of one subject are one."""
-    by_title: dict[str, Node] = {}
-    for node in roots:
-        subject, known = node.first.subject, by_title.get(node.first.subject)
-        if subject and (
-            known is None
-            or (known.record is not None and node.record is None)
-            or (known.first.answers and not node.first.answers and known.record is not None)
-        ):
-            by_title[subject] = node
-    kept: dict[int, Node] = {id(node): node for node in roots}
-    for node in roots:
-        known = by_title.get(node.first.subject)
-        if known is None or known is node:
-            continue
-        del kept[id(node)]
-        if known.record is None:
-            for child in [node] if node.record else list(node.children):
-                known.adopt(child)
-        elif node.record is not None and node.first.answers and not known.first.answers:
-            known.adopt(node)
+async def _group_by_subject(envelopes: Envelopes) -> _Threads:
+    """Make the earliest message of each base subject the parent of all others."""
+    messages = {uid: _summarize(uid, message) async for uid, message in envelopes}
+    threads = _Threads(messages=messages)
+    roots: dict[bytes, int] = {}
+    async for uid in paced(await sort_paced(list(messages), messages.__getitem__)):
+        root = roots.setdefault(messages[uid].subject, uid)
+        if root == uid:
+            threads.roots.append(uid)
         else:
-            both = Node()
-            del kept[id(known)]
-            kept[id(both)] = by_title[node.first.subject] = both
-            both.adopt(known)
-            both.adopt(node)
-    return list(kept.values())
+            threads.add_child(root, uid)
+    return threads
 
 
-def _sort(roots: Iterable[Node]) -> None:
-    """Step 4 and 6."""
-    for node in _below(roots):
-        node.children.sort(key=_age)
+async def _link_references(forest: Forest, envelopes: Envelopes) -> dict[int, _Summary]:
+    """Link messages to their parents (step 1), and return the messages by node."""
+    messages: dict[int, _Summary] = {}
+    # An ID can be kilobytes long. Its hash has 64 bits and a key that senders do not know.
+    nodes: dict[int, int] = {}
+
+    def find_or_add(message_id: str) -> int:
+        digest = hash(message_id)
+        return nodes.get(digest) or nodes.setdefault(digest, forest.add_node())
+
+    async for uid, message in envelopes:
+        envelope = message.derived.envelope
+        node = find_or_add(envelope.message_id) if envelope.message_id else NO_NODE
+        if not node or node in messages:  # A missing or duplicate ID counts as a unique one.
+            node = forest.add_node()
+        messages[node] = _summarize(uid, message)
+        references: Sequence[str] = message.derived.references or envelope.in_reply_to[:1]
+        if len(nodes) >= MESSAGE_IDS_MAX:
+            references = [
+                *(each for each in references[:-1] if hash(each) in nodes),
+                *references[-1:],
+            ]
+        parent = NO_NODE
+        for reference in map(find_or_add, references):
+            if parent:
+                await forest.link(parent, reference)
+            parent = reference
+        # A message's own references override those of others, which may have been truncated.
+        if forest.parents[node] != parent:
+            await forest.cut(node)
+            if parent:
+                await forest.link(parent, node)
+    return messages
 
 
-def written(threads: Iterable[Node], number: Callable[[Record], int]) -> str:
-    """As THREAD answers: (1)(2 3 (4)(5))."""
-    parts: list[str] = []
-    waiting: list[Node | str] = []
-    for thread in threads:
-        waiting += [")", thread, "("]
-        while waiting:
-            node = waiting.pop()
-            if isinstance(node, str):
-                parts.append(node)
-                continue
-            if node.record is not None:
-                parts.append(str(number(node.record)))
-                parts.append(" " if node.children else "")
-            if len(node.children) == 1 and node.record is not None:
-                waiting.append(node.children[0])
+async def _prune_dummies(forest: Forest, messages: dict[int, _Summary]) -> _Threads:
+    """Remove all dummies except the roots that join several messages (steps 2 and 3)."""
+    threads, pacer = _Threads(messages=messages), Pacer()
+    parents = forest.parents[:]
+    for node in messages:
+        ancestor = parents[node]
+        while ancestor not in messages and parents[ancestor]:
+            ancestor = parents[ancestor]
+            await pacer.checkpoint()
+        # Path compression keeps a chain of dummies from being followed once per descendant.
+        current = node
+        while parents[current] != ancestor:
+            following, parents[current] = parents[current], ancestor
+            current = following
+            await pacer.checkpoint()
+        if ancestor:
+            threads.add_child(ancestor, node)
+        else:
+            threads.roots.append(node)
+        await pacer.checkpoint()
+    async for node in paced(list(threads.children)):
+        if node not in messages:
+            is_needed = len(threads.children[node]) > 1
+            threads.roots.append(node if is_needed else threads.children.pop(node)[0])
+    return threads
+
+
+async def _merge_by_subject(threads: _Threads, add_node: Callable[[], int]) -> None:
+    """Merge the threads that have the same base subject (step 5)."""
+    messages = threads.messages
+    table: dict[bytes, int] = {}
+    async for node in paced(threads.roots):
+        if subject := threads.first_message(node).subject:
+            known = messages.get(table.setdefault(subject, node))
+            if known and (node not in messages or known.is_reply > messages[node].is_reply):
+                table[subject] = node
+    without_subject: list[int] = []
+    preferred = set(table.values())
+    async for node in paced(threads.roots):
+        subject = threads.first_message(node).subject
+        if not subject:
+            without_subject.append(node)
+        elif node not in preferred:
+            target = table[subject]
+            if target not in messages:
+                threads.children[target] += (
+                    [node] if node in messages else threads.children.pop(node)
+                )
+            elif messages[node].is_reply and not messages[target].is_reply:
+                threads.add_child(target, node)
             else:
-                for child in reversed(node.children):
-                    waiting += [")", child, "("]
+                dummy = table[subject] = add_node()
+                threads.children[dummy] = [target, node]
+    threads.roots = [*without_subject, *table.values()]
+
+
+async def _sort_by_latest_arrival(threads: _Threads) -> None:
+    latest: dict[int, tuple[int, int]] = {}
+    pacer = Pacer()
+    for root in threads.roots:
+        first = threads.first_message(root)
+        latest[root], pending = (first.arrival_s, first.uid), [root]
+        while pending:
+            node = pending.pop()
+            pending += threads.children.get(node, ())
+            if message := threads.messages.get(node):
+                latest[root] = max(latest[root], (message.arrival_s, message.uid))
+            await pacer.checkpoint()
+    threads.roots = await sort_paced(threads.roots, latest.__getitem__)
+
+
+async def _format(threads: _Threads, number_of_uid: Callable[[int], int]) -> str:
+    parts: list[str] = []
+    pending: list[int] = []
+    pacer = Pacer()
+
+    async def push_lists(nodes: Sequence[int]) -> None:
+        for each in reversed(nodes):
+            pending.extend((_CLOSE, each, _OPEN))
+            await pacer.checkpoint()
+
+    await push_lists(threads.roots)
+    while pending:
+        node = pending.pop()
+        if node in (_OPEN, _CLOSE):
+            parts.append("(" if node == _OPEN else ")")
+        else:
+            children = threads.children.get(node, [])
+            if message := threads.messages.get(node):
+                parts.append(f"{number_of_uid(message.uid)}{' ' if children else ''}")
+            if len(children) == 1:
+                pending.append(children[0])
+            else:
+                await push_lists(children)
+        await pacer.checkpoint()
     return "".join(parts)

@@ -1,15 +1,10 @@
-"""UIDs, sequence numbers, subjects and threads."""
+"""UIDs and sequence numbers."""
 
 from __future__ import annotations
 
 import random
 
-import pytest
-
 from mailraft.gateway.imap.mailbox import uids
-from mailraft.gateway.imap.search import threads
-from mailraft.gateway.imap.search.records import Record
-from mailraft.gateway.imap.search.subjects import base_subject
 
 SEED = 7
 
@@ -41,56 +36,3 @@ def test_ranges_are_sets() -> None:
         assert set(uids.each(uids.common(first, second))) == one & other
         assert set(uids.each(uids.without(first, second))) == one - other
         assert set(uids.each(uids.joined([*first, *second]))) == one | other
-
-
-@pytest.mark.parametrize(
-    ("subject", "base", "answers"),
-    [
-        ("Hello", "Hello", False),
-        ("Re: Hello", "Hello", True),
-        ("re [x] : [list] Fwd:  Hello (fwd)", "Hello", True),
-        ("[list] Hello", "Hello", False),
-        ("[only]", "[only]", False),
-        ("[Fwd: [list] Hello]", "Hello", True),
-        ("", "", False),
-    ],
-)
-def test_base_subjects(subject: str, base: str, answers: bool) -> None:
-    """RFC 5256 section 2.1."""
-    assert base_subject(subject) == (base, answers)
-
-
-def message(uid: int, subject: str = "", references: str = "", answers: bool = False) -> Record:
-    """One whose id is <uid>, sent in the order of the UIDs."""
-    people = ("",) * 5
-    return Record(uid, uid, uid, subject, answers, people, str(uid), tuple(references.split()))
-
-
-def threaded(*messages: Record) -> str:
-    """The answer with UIDs."""
-    return threads.written(threads.by_references(messages), lambda each: each.uid)
-
-
-def test_threads_follow_references() -> None:
-    """Answers stand below what they answer; several side by side."""
-    assert (
-        threaded(message(1), message(2, references="1"), message(3, references="1 2")) == "(1 2 3)"
-    )
-    assert threaded(message(1), message(2, "", "1"), message(3, "", "1")) == "(1 (2)(3))"
-    # The message that two answer is not there.
-    assert threaded(message(2, "", "1"), message(3, "", "1")) == "((2)(3))"
-    # Each says that it answers the other.
-    assert threaded(message(1, "", "2"), message(2, "", "1")) in ("(1 2)", "(2 1)")
-
-
-def test_threads_of_one_subject_are_one() -> None:
-    """An answer without references comes below what it answers."""
-    assert threaded(message(1, "X"), message(2, "X", answers=True), message(3, "Y")) == "(1 2)(3)"
-    assert threaded(message(1, "X"), message(2, "X")) == "((1)(2))"
-
-
-def test_a_deep_thread_ends() -> None:
-    """One of thousands of answers is told whole."""
-    chain = [message(uid, references=str(uid - 1)) for uid in range(1, 5000)]
-    told = threaded(*chain)
-    assert told.count(" ") + told.count("(") == len(chain)

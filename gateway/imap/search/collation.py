@@ -1,0 +1,24 @@
+"""The i;unicode-casemap collation (RFC 5051), which SORT and THREAD use (RFC 5256 section 7)."""
+
+from __future__ import annotations
+
+import functools
+import unicodedata
+from typing import Final
+
+# The sender chooses the length of a subject or name, and one key per message is held in memory.
+KEY_MAX_BYTES: Final = 1_000
+
+
+def collation_key(text: str) -> bytes:
+    """Return the beginning of the text in a form whose octets compare as the collation does."""
+    text = text[:KEY_MAX_BYTES]
+    canonical = text.upper() if text.isascii() else "".join(map(_canonicalize, text))
+    return canonical.encode()[:KEY_MAX_BYTES]
+
+
+@functools.lru_cache(maxsize=8_192)
+def _canonicalize(character: str) -> str:
+    # The RFC uses the simple title case mapping, which never expands a character as "ß" to "Ss".
+    title = character.title()
+    return unicodedata.normalize("NFKD", title if len(title) == 1 else character)

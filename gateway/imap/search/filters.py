@@ -1,0 +1,137 @@
+"""Translates search keys into filters of the store, within the size limits of one request."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import UTC, date, datetime
+from typing import Final, NamedTuple
+
+from mailraft.gateway.imap.grammar.search import Key
+from mailraft.gateway.imap.mailbox import flags
+from mailraft.v1 import search_pb2
+from mailraft.v1.search_pb2 import FilterList, MessageFilter, TimeRange
+
+DAY_MS: Final = 24 * 3600 * 1000
+# The store accepts 16 levels, 256 conditions and 16 KiB. The rest is left for a set of UIDs.
+_LEVELS_MAX, _CONDITIONS_MAX, _BYTES_MAX = 12, 250, 10_000
+UID_RANGES_MAX: Final = 500
+_FRAMING_BYTES: Final = 8  # A nested filter adds its field numbers and lengths.
+
+_TEXT_FIELDS: Final = {
+    "BCC": search_pb2.TEXT_FIELD_BCC,
+    "BODY": search_pb2.TEXT_FIELD_BODY,
+    "CC": search_pb2.TEXT_FIELD_CC,
+    "FROM": search_pb2.TEXT_FIELD_FROM,
+    "SUBJECT": search_pb2.TEXT_FIELD_SUBJECT,
+    "TEXT": search_pb2.TEXT_FIELD_WHOLE,
+    "TO": search_pb2.TEXT_FIELD_TO,
+}
+
+
+class Query(NamedTuple):
+    """A search key that the store evaluates in one request."""
+
+    key: Key
+    filter: MessageFilter
+    levels: int = 1
+    conditions: int = 1
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the filter as a part of another one."""
+        return self.filter.ByteSize() + _FRAMING_BYTES
+
+
+def translate(key: Key, now_s: int) -> Query | None:
+    """Return the query for a key without operands, or None if the store has no such condition."""
+    condition = _condition(key, now_s)
+    return None if condition is None else Query(key, condition)
+
+
+def combine(operator: str, queries: Iterable[Query]) -> list[Query]:
+    """Join the operands of AND or OR into as few queries as the limits allow."""
+    return [batch[0] if len(batch) == 1 else _join(operator, batch) for batch in _batches(queries)]
+
+
+def negate(query: Query) -> Query | None:
+    """Return the opposite query, or None if it would exceed the limits."""
+    return _join("NOT", [query]) if _can_nest(query) else None
+
+
+def _can_nest(query: Query) -> bool:
+    return query.levels < _LEVELS_MAX and query.conditions < _CONDITIONS_MAX
+
+
+def _batches(queries: Iterable[Query]) -> Iterator[list[Query]]:
+    batch: list[Query] = []
+    conditions = size_bytes = 0
+    for query in queries:
+        if not _can_nest(query):
+            yield [query]
+            continue
+        conditions, size_bytes = conditions + query.conditions, size_bytes + query.size_bytes
+        if batch and (conditions >= _CONDITIONS_MAX or size_bytes > _BYTES_MAX):
+            yield batch
+            batch, conditions, size_bytes = [], query.conditions, query.size_bytes
+        batch.append(query)
+    if batch:
+        yield batch
+
+
+def _join(operator: str, queries: list[Query]) -> Query:
+    operands = FilterList(filters=[each.filter for each in queries])
+    if operator == "NOT":
+        joined = MessageFilter(none_of=operands)
+    else:
+        joined = (
+            MessageFilter(all_of=operands) if operator == "AND" else MessageFilter(any_of=operands)
+        )
+    return Query(
+        Key(operator, tuple(each.key for each in queries)),
+        joined,
+        levels=1 + max(each.levels for each in queries),
+        conditions=1 + sum(each.conditions for each in queries),
+    )
+
+
+def _condition(key: Key, now_s: int) -> MessageFilter | None:
+    condition = MessageFilter()
+    match key.name:
+        case name if name in _TEXT_FIELDS:
+            condition.text.field, condition.text.value = _TEXT_FIELDS[name], key.text
+        case "HEADER":
+            condition.header.name, condition.header.value = key.field, key.text
+        case "FLAG":
+            keywords, deleted = flags.kept([key.text])
+            if deleted:
+                condition.deleted = True
+            else:
+                condition.has_keyword = keywords[0].lower()
+        case "OLDER":  # Both keys include their bound (RFC 5032 section 2).
+            condition.received.below_ms = (now_s - key.number + 1) * 1000
+        case "YOUNGER":
+            condition.received.from_ms = (now_s - key.number) * 1000
+        case "BEFORE" | "ON" | "SINCE":
+            condition.received.CopyFrom(day_range(key))
+        case "SAVEDBEFORE" | "SAVEDON" | "SAVEDSINCE":
+            condition.saved.CopyFrom(day_range(key))
+        case "THREADID":
+            condition.thread_id = key.text
+        case _:
+            return None
+    return condition
+
+
+def day_range(key: Key, margin_ms: int = 0) -> TimeRange:
+    """Return the UTC times that a key ending in BEFORE, ON or SINCE means, widened by a margin."""
+    assert key.day is not None, "the parser gives each of these keys a day"
+    start_ms = _start_of_day_ms(key.day)
+    if key.name.endswith("BEFORE"):
+        return TimeRange(below_ms=start_ms + margin_ms)
+    if key.name.endswith("SINCE"):
+        return TimeRange(from_ms=start_ms - margin_ms)
+    return TimeRange(from_ms=start_ms - margin_ms, below_ms=start_ms + DAY_MS + margin_ms)
+
+
+def _start_of_day_ms(day: date) -> int:
+    return int(datetime(day.year, day.month, day.day, tzinfo=UTC).timestamp()) * 1000

@@ -1,0 +1,101 @@
+"""Formats the results of SEARCH and SORT, and selects those that ESEARCH returns (RFC 4731)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from itertools import islice
+from typing import Final, TypeVar
+
+from mailraft.gateway.imap.grammar.commands import Search
+from mailraft.gateway.imap.mailbox import uids
+from mailraft.gateway.pacing import paced
+
+T = TypeVar("T")
+_BATCH_SIZE: Final = 1_000
+
+# Inclusive ranges in result order. Unlike uids.Ranges, those of a SORT do not ascend.
+Runs = list[tuple[int, int]]
+
+
+async def batches(items: Iterable[T]) -> AsyncIterator[list[T]]:
+    """Yield the items in lists that are short enough to process without yielding."""
+    remaining = iter(items)
+    async for batch in paced(iter(lambda: list(islice(remaining, _BATCH_SIZE)), [])):
+        yield batch
+
+
+async def to_runs(ranges: Iterable[tuple[int, int]]) -> Runs:
+    """Join consecutive ranges without changing their order."""
+    runs: Runs = []
+    async for batch in batches(ranges):
+        for first, last in batch:
+            if runs and runs[-1][1] + 1 == first:
+                runs[-1] = (runs[-1][0], last)
+            else:
+                runs.append((first, last))
+    return runs
+
+
+async def to_uid_set(runs: Runs) -> uids.Ranges:
+    """Return the same numbers in ascending order."""
+    lasts: dict[int, int] = {}
+    async for batch in batches(runs):
+        lasts.update(batch)
+    return await to_runs((first, lasts[first]) for first in sorted(lasts))
+
+
+async def format_list(runs: Runs) -> str:
+    """Return each number after a space, as the SEARCH and SORT responses have them."""
+    return "".join([f" {' '.join(map(str, batch))}" async for batch in batches(uids.each(runs))])
+
+
+async def format_return_data(command: Search, runs: Runs) -> str:
+    """Return the data of an ESEARCH response, each item after a space."""
+    options = command.returned or {"ALL"}
+    items = []
+    if runs and "MIN" in options:
+        items.append(f" MIN {runs[0][0]}")
+    if runs and "MAX" in options:
+        items.append(f" MAX {runs[-1][1]}")
+    if runs and "ALL" in options:
+        items.append(f" ALL {await format_set(runs)}")
+    if "COUNT" in options:
+        items.append(f" COUNT {uids.count(runs)}")
+    if command.partial:
+        first, last = command.partial
+        window = await format_set(await _window(runs, first, last))
+        items.append(f" PARTIAL ({first}:{last} {window or 'NIL'})")
+    return "".join(items)
+
+
+async def format_set(runs: Runs) -> str:
+    """Return a sequence set such as 1:3,5."""
+    return ",".join([uids.written(batch) async for batch in batches(runs)])
+
+
+async def select_returned(command: Search, runs: Runs) -> uids.Ranges:
+    """Return the results that SAVE stores and that MODSEQ describes.
+
+    These are all results, unless the client asks only for MIN, MAX or PARTIAL (RFC 5182 section
+    2.4, RFC 4731 section 3.2).
+    """
+    options = command.returned or frozenset()
+    if not runs or options & {"ALL", "COUNT"} or not options & {"MIN", "MAX", "PARTIAL"}:
+        return await to_uid_set(runs)
+    window = await to_uid_set(await _window(runs, *command.partial)) if command.partial else []
+    ends = {"MIN": runs[0][0], "MAX": runs[-1][1]}
+    return uids.added(window, uids.of(uid for name, uid in ends.items() if name in options))
+
+
+async def _window(runs: Runs, first: int, last: int) -> Runs:
+    """Return the results from position `first` to position `last`, counted from 1."""
+    window: Runs = []
+    position = 1
+    async for low, high in paced(runs):
+        if position > last:
+            break
+        start, end = low + max(first - position, 0), min(high, low + last - position)
+        if start <= end:
+            window.append((start, end))
+        position += high - low + 1
+    return window
