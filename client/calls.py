@@ -198,7 +198,7 @@ def delivery(
     made = delivery_pb2.Delivery()
     made.request_id = request_id(args)
     if internal_time is not None:
-        made.internal_time_ms = time_ms(internal_time)
+        _set_internal_time(made, internal_time)
     listed(keywords, "keywords")
     bytes_are_there = bool(raw)
     for each in listed(to, "to", "recipients"):
@@ -229,15 +229,25 @@ def append_item(
     item = delivery_pb2.AppendItem(
         targets=[target(mailbox)],
         keywords=listed(one.keywords, "keywords"),
-        internal_time_ms=time_ms(one.internal_time),
         deleted=one.deleted,
         uid=one.uid,
     )
+    if one.internal_time is not None:
+        _set_internal_time(item, one.internal_time)
     if one.blob_id:
         item.blob_id = one.blob_id
     else:
         content.encode_into(item.content, one.raw, packing)
     return item
+
+
+def _set_internal_time(
+    message: delivery_pb2.Delivery | delivery_pb2.AppendItem, when: datetime
+) -> None:
+    message.internal_time_ms = time_ms(when)
+    if message.internal_time_ms == 0:
+        # A node before 0.5.0 would take 0 for its own time, so it gets the closest other value.
+        message.internal_time_ms, message.exact_time_ms = 1, 0
 
 
 def selector(messages: Messages) -> common_pb2.MessageSelector:

@@ -472,6 +472,8 @@ class NodeServer:
         is_step = command.WhichOneof("action") in ("do_chore", "delete_mailbox")
         if is_step and level >= feature_levels.SMALL_STEPS:
             command.step_messages = STEP_MESSAGES
+        if command.HasField("do_chore") and level >= feature_levels.MODSEQ_FLOOR:
+            command.do_chore.keep_modseq_floor = True
 
     def admit(self, replica: Replica, command: command_pb2.Command) -> None:
         members = self._runtime.host.configuration(replica.group)

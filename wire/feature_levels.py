@@ -36,6 +36,10 @@ SMALL_STEPS = 3
 IMAP_COPIES = 4
 # A command can be conditional on the incarnation of its account.
 INCARNATIONS = 4
+# A message can have the internal time 0.
+ZERO_TIME = 4
+# A mailbox that takes over from another server continues above that server's MODSEQ.
+MODSEQ_FLOOR = 4
 # Password hashes in further schemes, and rehashing of weak ones at login.
 PASSWORD_SCHEMES = 4
 # The version that each came with.
@@ -70,6 +74,10 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.MessageRecord.original_message": IMAP_COPIES,
         "mailraft.internal.v1.Command.incarnation": INCARNATIONS,
         "mailraft.internal.v1.DeliverRecipient.incarnation": INCARNATIONS,
+        "mailraft.internal.v1.Deliver.zero_time": ZERO_TIME,
+        "mailraft.internal.v1.AppendItem.zero_time": ZERO_TIME,
+        "mailraft.internal.v1.UpdateMailbox.modseq_floor": MODSEQ_FLOOR,
+        "mailraft.internal.v1.DoChore.keep_modseq_floor": MODSEQ_FLOOR,
         "mailraft.internal.v1.SetPassword.if_hash": PASSWORD_SCHEMES,
     }
 )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 ACCOUNT_ID_MAX_BYTES = 255
 MAILBOX_NAME_MAX_BYTES = 255
+# Half of the range of RFC 7162 stays available for later changes.
+MODSEQ_FLOOR_MAX = 2**62
 MAILBOX_DEPTH_MAX = 16
 MAILBOXES_PER_ACCOUNT_MAX = 10_000
 KEYWORD_MAX_BYTES = 255

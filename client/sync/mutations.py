@@ -204,6 +204,7 @@ class Mutations(Base):
         attributes: Mapping[str, str] | None = None,
         uid_validity: int | None = None,
         uid_next: int | None = None,
+        highest_modseq: int | None = None,
         etag: str = "",
         **args: Unpack[WriteArgs],
     ) -> mailbox_pb2.Mailbox:
@@ -215,7 +216,8 @@ class Mutations(Base):
         LimitReachedError.
 
         To take over from another server: uid_validity, while the mailbox has given no UID (else
-        MailboxNotEmptyError), and uid_next, which is never lowered.
+        MailboxNotEmptyError), and uid_next, which is never lowered. highest_modseq (feature level
+        4): the mailbox continues above it, and clients with a lower MODSEQ resynchronize in full.
         """
         values = {
             "name": name,
@@ -227,6 +229,7 @@ class Mutations(Base):
             "attributes": attributes,
             "uid_validity": uid_validity,
             "uid_next": uid_next,
+            "highest_modseq": highest_modseq,
         }
         found_id = self._mailbox_id(account_id, mailbox_id, args)
         request = calls.update_mailbox(account_id, found_id, values, etag)

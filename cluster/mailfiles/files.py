@@ -269,7 +269,7 @@ def _fitting(name: str, mailbox: tuple[str, ...]) -> str:
     return f"{_CUT_ESCAPE.sub('', start)}_{digest}"
 
 
-def write_file(path: Path, raw: bytes, temporary: Path, time_ms: int = 0) -> None:
+def write_file(path: Path, raw: bytes, temporary: Path, time_ms: int | None = None) -> None:
     """Whole or not at all: under another name first. For its owner only.
 
     time_ms: the file's own, which Dovecot and others take for when a message was received.
@@ -278,7 +278,7 @@ def write_file(path: Path, raw: bytes, temporary: Path, time_ms: int = 0) -> Non
     private.make_folder(path.parent)
     with open(temporary, "wb", opener=private.opener) as file:
         file.write(raw)
-    if time_ms:
+    if time_ms is not None:
         set_time(temporary, time_ms)
     temporary.replace(path)
 

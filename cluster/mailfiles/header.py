@@ -32,10 +32,10 @@ def fields(raw: bytes) -> dict[bytes, bytes]:
     return found
 
 
-def received_ms(header: dict[bytes, bytes]) -> int:
-    """When the last server took it, else when it was written; 0: neither can be read."""
+def received_ms(header: dict[bytes, bytes]) -> int | None:
+    """Returns the time of the newest Received field, else that of the Date field, else None."""
     for name in (b"received", b"date"):
         text = header.get(name, b"").rpartition(b";")[2].decode("latin-1")
-        if (time_ms := dates.time_ms(text[:DATE_MAX_CHARS]) or 0) > 0:
+        if (time_ms := dates.time_ms(text[:DATE_MAX_CHARS])) is not None:
             return time_ms
-    return 0
+    return None

@@ -24,8 +24,8 @@ UID_VALIDITIES_LOST_MAX = 1 << 16
 
 
 def effects(view: View, floor: int) -> tuple[Effect, ...]:
-    """Raises MODSEQs and message numbers to `floor`, which is above all of them; UIDs and numbers
-    of mailboxes, which have 32 bits, by what may have been lost.
+    """Raises MODSEQs and message numbers to `floor`, which lost entries did not reach; UIDs and
+    numbers of mailboxes, which have 32 bits, by what may have been lost.
     """
     return tuple(Put(key, value) for key, value in _raised(view, floor))
 
@@ -41,20 +41,26 @@ def _raised(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:
         prefix = key[: keys.ACCOUNT_HEADER_BYTES + key[2]]
         at = keys.after(prefix)
         if key == keys.account_record(prefix):
-            yield key, _account(stored, floor)
+            modseq = _modseq_above(record_pb2.AccountRecord.FromString(stored).modseq, floor)
+            yield key, _account(stored, floor, modseq)
             end = keys.mailbox_name(prefix, 0)
             for mailbox, value in rows:
                 if mailbox >= end:
                     break
-                yield mailbox, _mailbox(value, floor)
+                yield mailbox, _mailbox(value, modseq)
         tombstone = view.get(keys.tombstone(prefix))
         if tombstone is not None:
             yield keys.tombstone(prefix), _tombstone(tombstone, floor)
 
 
-def _account(stored: bytes, floor: int) -> bytes:
+def _modseq_above(modseq: int, floor: int) -> int:
+    """An import that kept UIDs may have raised the account's MODSEQ above the floor already."""
+    return floor if modseq < floor else modseq + floor
+
+
+def _account(stored: bytes, floor: int, modseq: int) -> bytes:
     record = record_pb2.AccountRecord.FromString(stored)
-    record.modseq = record.trimmed_modseq = floor
+    record.modseq = record.trimmed_modseq = modseq
     record.next_message = floor
     record.next_mailbox = _above(record.next_mailbox, MAILBOXES_LOST_MAX)
     record.last_uid_validity = _above(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
@@ -63,9 +69,9 @@ def _account(stored: bytes, floor: int) -> bytes:
     return record.SerializeToString(deterministic=True)
 
 
-def _mailbox(stored: bytes, floor: int) -> bytes:
+def _mailbox(stored: bytes, modseq: int) -> bytes:
     record = record_pb2.MailboxRecord.FromString(stored)
-    record.highest_modseq = floor
+    record.highest_modseq = modseq
     record.uid_next = _above(record.uid_next, UIDS_LOST_MAX)
     return record.SerializeToString(deterministic=True)
 

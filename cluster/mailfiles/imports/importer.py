@@ -236,7 +236,9 @@ class _Reader:
             self._report.skipped.append(f"{message.name}: {error.message}")
             self.whole &= raw is not None  # else it may be one that moved
             return None
-        received_ms = message.received_ms or header.received_ms(header.fields(raw))
+        received_ms = message.received_ms
+        if received_ms is None:
+            received_ms = header.received_ms(header.fields(raw))
         done = Done(
             message.key,
             message_id="",

@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
+import time
 from dataclasses import dataclass
+from functools import partial
 
 from mailraft.client import MailboxRole
 from mailraft.cluster.mailfiles.files import mailbox_paths
@@ -14,10 +16,20 @@ from mailraft.cluster.mailfiles.imports.account import Account
 from mailraft.cluster.mailfiles.sources.source import Folder
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import errors
-from mailraft.wire.limits import MAILBOX_DEPTH_MAX, MAILBOX_NAME_MAX_BYTES
+from mailraft.wire.limits import MAILBOX_DEPTH_MAX, MAILBOX_NAME_MAX_BYTES, MODSEQ_FLOOR_MAX
 
 INBOX_ROLE = int(MailboxRole.INBOX)
+# Files do not say which MODSEQ their server had reached. Servers count changes, so the time in
+# microseconds is above it, and also above that of an account that an earlier import has raised.
+# A mailbox below this value, which is a time in 2005, has not been raised yet.
+RAISED_MODSEQ_MIN = 2**50
+# The old server may stay in use after the import.
+MODSEQ_MARGIN = 2**32
 
+_MODSEQ_NOT_RAISED = (
+    "the cluster is below feature level 4, so MODSEQs start again and mail clients may miss "
+    "changes: run `mailraft upgrade finalize` and repeat this import before they connect"
+)
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -43,6 +55,8 @@ class Mailboxes:
         self._only = Place(Folder(()), only.id, only.uid_next) if only else None
         self._there: dict[tuple[str, ...], mailbox_pb2.Mailbox] = {}
         self._places: dict[tuple[str, ...], Place] = {}
+        # One value for the whole run, since every jump makes watchers of the account resynchronize.
+        self._modseq_floor = time.time_ns() // 1000
 
     async def look(self) -> None:
         """What the account has now."""
@@ -89,16 +103,39 @@ class Mailboxes:
             report.pass_over(_name(folder), "the UIDs of folders that have none")
             return False
         try:
-            if mailbox.uid_validity != folder.uid_validity:
-                await self._client.update_mailbox(
-                    self._account.name, mailbox.id, uid_validity=folder.uid_validity
-                )
+            await self._continue_above_source(folder, mailbox)
         except errors.MailboxNotEmptyError:
             why = "the mailbox has had mail under another UIDVALIDITY"
             report.skipped.append(f"the UIDs of {_name(folder)}: {why}")
             return False
         self._account.state.keep_uids()
         return True
+
+    async def _continue_above_source(self, folder: Folder, mailbox: mailbox_pb2.Mailbox) -> None:
+        """Sets the folder's UIDVALIDITY and a MODSEQ above the source's in one command.
+
+        A client keeps its MODSEQ as long as the UIDVALIDITY stays (RFC 7162 section 3.1.2.1), and
+        would miss every change until the mailbox had reached that value again.
+        """
+        update = partial(self._client.update_mailbox, self._account.name, mailbox.id)
+        uid_validity = None if mailbox.uid_validity == folder.uid_validity else folder.uid_validity
+        is_above = mailbox.highest_modseq > max(RAISED_MODSEQ_MIN, folder.highest_modseq)
+        if uid_validity is None and is_above:
+            return
+        floor = max(self._modseq_floor, folder.highest_modseq + MODSEQ_MARGIN)
+        try:
+            await update(uid_validity=uid_validity, highest_modseq=min(floor, MODSEQ_FLOOR_MAX))
+        except (errors.FeatureNotEnabledError, errors.BadFieldError):  # the latter: a 0.4.0 node
+            if uid_validity is not None:
+                await update(uid_validity=uid_validity)
+            if _MODSEQ_NOT_RAISED not in self._account.report.notes:
+                self._account.report.notes.append(_MODSEQ_NOT_RAISED)
+            return
+        if folder.highest_modseq >= MODSEQ_FLOOR_MAX:
+            self._account.report.notes.append(
+                f"the MODSEQ of {_name(folder)!r} is too high to continue above it: "
+                "mail clients must rebuild their cache of this mailbox"
+            )
 
     async def skip_to(self, place: Place, uid: int) -> None:
         """The next message there gets this UID, unless that is too late."""

@@ -59,7 +59,7 @@ class Done:
     keywords: tuple[str, ...]
     deleted: bool
     original_id: str = ""
-    received_ms: int = 0
+    received_ms: int | None = None
     uid: int = 0
 
 

@@ -196,8 +196,8 @@ def _ids(messages: list[Done]) -> list[str]:
     return list(dict.fromkeys(each.message_id for each in messages))
 
 
-def _time(received_ms: int) -> dt.datetime | None:
-    if not received_ms:
+def _time(received_ms: int | None) -> dt.datetime | None:
+    if received_ms is None:
         return None
     try:
         return dt.datetime.fromtimestamp(received_ms / 1000, dt.UTC)

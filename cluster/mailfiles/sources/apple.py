@@ -36,7 +36,7 @@ class Emlx:
     raw: bytes
     keywords: tuple[str, ...]
     deleted: bool
-    received_ms: int
+    received_ms: int | None
     missing: tuple[str, ...] = ()
 
 
@@ -55,11 +55,12 @@ def read(path: Path) -> Emlx:
     if path.stem.lower().endswith(PARTIAL) and _TAKEN_OUT.encode() in raw:
         raw, missing = _whole(raw, path)
     flags = _number(known.get("flags"))
+    received_s = known.get("date-received")
     return Emlx(
         raw,
         tuple(sorted(keyword for bit, keyword in _FLAGS.items() if flags >> bit & 1)),
         bool(flags >> _DELETED & 1),
-        _number(known.get("date-received")) * 1000,
+        int(received_s) * 1000 if isinstance(received_s, int | float) else None,
         missing,
     )
 

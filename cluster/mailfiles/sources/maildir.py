@@ -151,13 +151,13 @@ class Maildir:
             found = self._files.get(file.unique)
         return self._at(found) if found else None
 
-    def received_ms(self, file: File) -> int:
-        """0: the file is gone, or cannot be read."""
+    def received_ms(self, file: File) -> int | None:
+        """Returns when the message was received; None if its file is gone or unreadable."""
         for _ in range(_LISTINGS_MAX):
             with suppress(OSError):
                 path = self.find(file)
-                return _received_ms(path) if path else 0
-        return 0
+                return _received_ms(path) if path else None
+        return None
 
     def _file(self, state: str, name: str, lasting: str, uid: int) -> File:
         info = _INFO.search(name)

@@ -46,7 +46,7 @@ class Found:
     """A message without what the mbox adds, or why it cannot be had."""
 
     raw: bytes
-    received_ms: int  # as the line before it says; 0: it does not
+    received_ms: int | None  # from the separator line, if that has a date
     problem: str = ""
     guessed: bool = False  # it would be another in another dialect
 
@@ -87,9 +87,9 @@ def read(file: BinaryIO, max_bytes: int, dialect: Dialect | None = None) -> Iter
             elif dialect is Dialect.MBOXRD or not (dialect or (counted and quotes_nothing())):
                 raw = unquoted(raw)
         if raw is None or len(raw) > max_bytes:
-            yield Found(b"", 0, f"larger than {max_bytes} bytes")
+            yield Found(b"", None, f"larger than {max_bytes} bytes")
         else:
-            yield Found(raw, _time_ms(separator) or 0, guessed=not dialect and raw != framed)
+            yield Found(raw, _time_ms(separator), guessed=not dialect and raw != framed)
 
 
 def _framed(file: BinaryIO, max_bytes: int) -> Iterator[tuple[bytes, bytes | None, bool]]:
@@ -144,8 +144,7 @@ def _separates(data: bytes, line: re.Match[bytes]) -> bool:
 def _time_ms(separator: bytes) -> int | None:
     """Its date; one without a zone is UTC (RFC 4155). None: it has none that can be read."""
     text = separator[separator.find(b" ", len(b"From ") + 1) :]
-    time_ms = dates.time_ms(text.decode("latin-1")) if _YEAR.search(text) else None
-    return time_ms and max(0, time_ms)
+    return dates.time_ms(text.decode("latin-1")) if _YEAR.search(text) else None
 
 
 class _Blocks:

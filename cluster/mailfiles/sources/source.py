@@ -21,6 +21,7 @@ class Folder:
     uid_validity: int = 0  # 0: the source keeps none
     uid_next: int = 0
     subscribed: bool = True
+    highest_modseq: int = 0  # RFC 7162; 0 if the source does not say
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +46,7 @@ class Message:
     size_bytes: int = 0  # about, for the progress bar
     keywords: tuple[str, ...] = ()  # $seen, $answered, $flagged, $draft, $forwarded and any others
     deleted: bool = False
-    received_ms: int = 0  # since 1970; 0: not known
+    received_ms: int | None = None  # since 1970; None if the source does not say
     uid: int = 0  # 0: the source keeps none
     original_id: str = ""
 

@@ -98,6 +98,15 @@ class AccountChange:
                 },
             )
 
+    def skip_to(self, floor: int) -> None:
+        """Gives the command a MODSEQ above the floor. Call it before anything is changed.
+
+        The history below the floor counts as trimmed: a client with a lower MODSEQ may have it from
+        another server, whose expunges are not on record here, and must resynchronize in full.
+        """
+        self.modseq = max(self.modseq, floor + 1)
+        self.record.trimmed_modseq = max(self.record.trimmed_modseq, floor)
+
     # ---- what changes
 
     def created(

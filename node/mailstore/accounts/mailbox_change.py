@@ -28,11 +28,14 @@ _UID_VALIDITY_FOLLOWED_MAX = rules.UINT32_MAX - 2**24
 
 
 def update(context: Context, command: command_pb2.UpdateMailbox) -> command_pb2.Reply:
-    """Changes what the command sets. UIDs and HIGHESTMODSEQ stay as they are."""
+    """Changes what the command sets. UIDs stay as they are."""
     account = open_account(context, command)
     mailbox = account.existing_mailbox(command.mailbox)
     if command.HasField("if_object"):
         account.check_object(command.if_object, mailbox.object_modseq, "mailbox")
+    if command.modseq_floor:
+        account.skip_to(command.modseq_floor)
+        mailbox.highest_modseq = account.modseq
     if command.HasField("parent") or command.HasField("name"):
         _place(account, mailbox, command)
     if command.HasField("role") and command.role != mailbox.role:

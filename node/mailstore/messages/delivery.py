@@ -31,7 +31,7 @@ def deliver(context: Context, command: command_pb2.Command) -> command_pb2.Reply
         raise limit_reached("recipients", rules.RECIPIENTS_PER_DELIVERY_MAX)
     content = Content(
         body=blobs.new_body(context, asked.body),
-        received_ms=asked.internal_time_ms or context.now_ms,
+        received_ms=_internal_time_ms(asked, context),
         derived=asked.derived,
         thread_keys=messages.unique_thread_keys(asked.thread_keys),
     )
@@ -90,7 +90,7 @@ def append(context: Context, command: command_pb2.Append) -> command_pb2.Reply:
     for item in command.items:
         content = Content(
             body=_body_of(account, context, item),
-            received_ms=item.internal_time_ms or context.now_ms,
+            received_ms=_internal_time_ms(item, context),
             derived=item.derived,
             thread_keys=messages.unique_thread_keys(item.thread_keys),
         )
@@ -100,6 +100,10 @@ def append(context: Context, command: command_pb2.Append) -> command_pb2.Reply:
         messages.store(account, content, item.targets, item.keywords, stored, deleted=item.deleted)
     reply.state.CopyFrom(account.close())
     return reply
+
+
+def _internal_time_ms(asked: command_pb2.Deliver | command_pb2.AppendItem, context: Context) -> int:
+    return 0 if asked.zero_time else asked.internal_time_ms or context.now_ms
 
 
 def _skip_to_uid(account: AccountChange, item: command_pb2.AppendItem) -> None:

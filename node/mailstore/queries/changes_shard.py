@@ -79,7 +79,8 @@ def _first_since(
     """The first MODSEQ whose change is not older than a time; times never fall. Most look for one
     of the last, so steps back grow; then the last of them is halved.
     """
-    low, high, step = account.trimmed_modseq + 1, account.modseq + 1, 1
+    # After a jump of the MODSEQ there are still change records below trimmed_modseq.
+    low, high, step = 1, account.modseq + 1, 1
     while low < high:
         middle = max(low, high - step) if step else (low + high) // 2
         key, value = next(

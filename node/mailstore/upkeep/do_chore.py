@@ -58,12 +58,12 @@ def _clear_mailbox(account: AccountChange, asked: command_pb2.DoChore) -> bool:
     return mailbox_change.clear(account, asked.number, account.context.step_messages)
 
 
-def _trim_changes(account: AccountChange, due_ms: int) -> bool:
+def _trim_changes(account: AccountChange, asked: command_pb2.DoChore) -> bool:
     """Removes at most 1,000 change records and the vanished UIDs of as many MODSEQs; whether there
     are more that are old enough. An account without newer changes needs no further look.
     """
     record, txn, prefix = account.record, account.txn, account.prefix
-    if record.trim_due_ms != due_ms:
+    if record.trim_due_ms != asked.due_ms:
         return False
     oldest_ms = account.context.now_ms - rules.CHANGES_KEPT_MS
     mailboxes: set[int] = set()
@@ -78,7 +78,7 @@ def _trim_changes(account: AccountChange, due_ms: int) -> bool:
         mailboxes.update(each.number for each in change.changes if each.object == _MAILBOX)
     if last:
         txn.delete_range(start, keys.change(prefix, last + 1))
-        record.trimmed_modseq = last
+        record.trimmed_modseq = max(last, record.trimmed_modseq if asked.keep_modseq_floor else 0)
         for mailbox in sorted(mailboxes):
             changes_rows.trim(txn, prefix, mailbox, last)
     if next_ms and next_ms <= oldest_ms:
@@ -96,7 +96,7 @@ _STEPS: dict[int, _Step] = {
     chores.APPLY_RETENTION: lambda account, asked: retention.apply(
         account, asked.number, asked.due_ms
     ),
-    chores.TRIM_CHANGES: lambda account, asked: _trim_changes(account, asked.due_ms),
+    chores.TRIM_CHANGES: _trim_changes,
     chores.EXPIRE_UPLOADS: lambda account, asked: uploads.expire(
         account.txn, account.prefix, asked.due_ms, account.context.now_ms
     ),

@@ -26,6 +26,7 @@ _MASK = (
     "attributes",
     "uid_validity",
     "uid_next",
+    "highest_modseq",
 )
 
 
@@ -200,8 +201,17 @@ def _update(request: pb.UpdateMailboxRequest) -> command_pb2.UpdateMailbox:
         validate.attributes(asked.attributes, "mailbox.attributes")
         action.set_attributes = True
         action.attributes.extend(convert.attributes(asked.attributes.items()))
+    _take_over(action, asked, paths)
+    return action
+
+
+def _take_over(action: command_pb2.UpdateMailbox, asked: pb.Mailbox, paths: set[str]) -> None:
+    """Copies the counters of a mailbox that takes over from one on another server."""
     action.uid_validity = asked.uid_validity if "uid_validity" in paths else 0
     action.uid_next = asked.uid_next if "uid_next" in paths else 0
+    if "highest_modseq" in paths:
+        if not 1 <= asked.highest_modseq <= limits.MODSEQ_FLOOR_MAX:
+            raise validate.bad("mailbox.highest_modseq", f"must be 1 to {limits.MODSEQ_FLOOR_MAX}")
+        action.modseq_floor = asked.highest_modseq
     if "uid_validity" in paths and not asked.uid_validity:
         raise validate.bad("mailbox.uid_validity", "must not be 0")
-    return action

@@ -6,7 +6,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.services import convert, validate
 from mailraft.node.services.base import Call
 from mailraft.node.services.reading import blob_source
-from mailraft.node.services.writing import mutations
+from mailraft.node.services.writing import internal_time, mutations
 from mailraft.node.services.writing.content import Budget, prepare
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import bodies, tokens
@@ -33,7 +33,7 @@ async def AppendMessages(
         await call.step.give_way()
         field = f"messages[{number}]"
         item = command.append.items.add()
-        _place(asked, item, field)
+        _place(asked, item, field, call)
         derived = asked.derived if asked.HasField("derived") else None
         match asked.WhichOneof("source"):
             case "content":
@@ -77,11 +77,10 @@ async def AppendMessages(
     return response
 
 
-def _place(asked: pb.AppendItem, item: command_pb2.AppendItem, field: str) -> None:
+def _place(asked: pb.AppendItem, item: command_pb2.AppendItem, field: str, call: Call) -> None:
     """Where the message goes, and how it is marked."""
     item.targets.extend(validate.targets(asked.targets, f"{field}.targets"))
     item.keywords.extend(validate.keywords(asked.keywords, f"{field}.keywords"))
-    item.internal_time_ms = validate.internal_time(
-        asked.internal_time_ms, f"{field}.internal_time_ms"
-    )
+    internal_time.copy_into(item, asked, call)
+    validate.internal_time(item.internal_time_ms, f"{field}.internal_time_ms")
     item.deleted, item.uid = asked.deleted, asked.uid

@@ -13,7 +13,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services import validate
 from mailraft.node.services.base import Call
 from mailraft.node.services.reading import blob_source
-from mailraft.node.services.writing import incarnations, mutations
+from mailraft.node.services.writing import incarnations, internal_time, mutations
 from mailraft.node.services.writing.content import Budget, Prepared, prepare
 from mailraft.node.services.writing.results import refuse
 from mailraft.v1 import delivery_pb2 as pb
@@ -46,7 +46,7 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
     parts: list[Part] = []
     by_shard: dict[int, Part] = {}
     content: Prepared | None = None
-    time_ms, fingerprint, last_place = delivery.internal_time_ms, b"", b""
+    time_ms, fingerprint, last_place = internal_time.requested_ms(delivery), b"", b""
     for asked, result in zip(recipients, results, strict=True):
         await call.step.give_way()
         account_id = asked.account_id
@@ -68,7 +68,7 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
         if keywords:
             recipient.keywords.extend(keywords)
         if blob is not None:
-            command = _append_command(delivery, recipient)
+            command = _append_command(delivery, recipient, call)
             parts.append(Part(replica, delivery, command, blob=blob, results=[result]))
             continue
         if content is None:
@@ -84,7 +84,7 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
             command.request_id, command.fingerprint = delivery.request_id, fingerprint
             deliver = command.deliver
             content.fill(deliver, ordinal=0)
-            deliver.internal_time_ms = time_ms
+            internal_time.copy_into(deliver, delivery, call)
             part = by_shard[replica.group] = Part(replica, delivery, command, (content.packed,))
             parts.append(part)
         recipient.fingerprint = fingerprint
@@ -94,13 +94,13 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
 
 
 def _append_command(
-    delivery: pb.Delivery, recipient: command_pb2.DeliverRecipient
+    delivery: pb.Delivery, recipient: command_pb2.DeliverRecipient, call: Call
 ) -> command_pb2.Command:
     """Returns the command for a recipient that names a blob; name_blob() completes it."""
     command = command_pb2.Command(request_id=delivery.request_id)
     command.append.account_id = recipient.account_id
     item = command.append.items.add(targets=recipient.targets, keywords=recipient.keywords)
-    item.internal_time_ms = delivery.internal_time_ms
+    internal_time.copy_into(item, delivery, call)
     if recipient.HasField("incarnation"):
         command.incarnation.CopyFrom(recipient.incarnation)
     return command
@@ -148,7 +148,7 @@ async def name_blob(part: Part, blob: tuple[int, int], budget: Budget, call: Cal
 
 def _check_delivery(delivery: pb.Delivery, recipients: Sequence[pb.Recipient]) -> None:
     validate.request_id(delivery.request_id)
-    validate.internal_time(delivery.internal_time_ms, "internal_time_ms")
+    validate.internal_time(internal_time.requested_ms(delivery), "internal_time_ms")
     if not 1 <= len(recipients) <= limits.RECIPIENTS_PER_DELIVERY_MAX:
         raise validate.bad("recipients", f"1 to {limits.RECIPIENTS_PER_DELIVERY_MAX}")
     if len(recipients) > 1:

@@ -138,6 +138,7 @@ class Delivery(_message.Message):
     INTERNAL_TIME_MS_FIELD_NUMBER: _builtins.int
     RECIPIENTS_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
+    EXACT_TIME_MS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.bytes
     """One a delivery and not one a call, since clients and routers regroup
     deliveries on their way. Remembered for each recipient's account.
@@ -147,6 +148,11 @@ class Delivery(_message.Message):
     traceparent: _builtins.str
     """W3C Trace Context of whoever delivers, if that is traced: one a delivery, as
     request_id is. It has no part in what is stored.
+    """
+    exact_time_ms: _builtins.int
+    """If present, the internal time instead of internal_time_ms; here 0 is
+    1970-01-01. Below feature level 4, 0 is stored as 1. Nodes before 0.5.0
+    ignore this field, so set internal_time_ms to 1 as well.
     """
     @_builtins.property
     def content(self) -> Global___Content:
@@ -171,12 +177,15 @@ class Delivery(_message.Message):
         internal_time_ms: _builtins.int = ...,
         recipients: _abc.Iterable[Global___Recipient] | None = ...,
         traceparent: _builtins.str = ...,
+        exact_time_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "derived", b"derived"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_exact_time_ms", b"_exact_time_ms", "content", b"content", "derived", b"derived", "exact_time_ms", b"exact_time_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "derived", b"derived", "internal_time_ms", b"internal_time_ms", "recipients", b"recipients", "request_id", b"request_id", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exact_time_ms", b"_exact_time_ms", "content", b"content", "derived", b"derived", "exact_time_ms", b"exact_time_ms", "internal_time_ms", b"internal_time_ms", "recipients", b"recipients", "request_id", b"request_id", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__exact_time_ms: _TypeAlias = _typing.Literal["exact_time_ms"]  # noqa: Y015
+    _WhichOneofArgType__exact_time_ms: _TypeAlias = _typing.Literal["_exact_time_ms", b"_exact_time_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__exact_time_ms) -> _WhichOneofReturnType__exact_time_ms | None: ...
 
 Global___Delivery: _TypeAlias = Delivery  # noqa: Y015
 
@@ -371,6 +380,7 @@ class AppendItem(_message.Message):
     DERIVED_FIELD_NUMBER: _builtins.int
     DELETED_FIELD_NUMBER: _builtins.int
     UID_FIELD_NUMBER: _builtins.int
+    EXACT_TIME_MS_FIELD_NUMBER: _builtins.int
     blob_id: _builtins.str
     internal_time_ms: _builtins.int
     """0: the leader's time."""
@@ -380,6 +390,8 @@ class AppendItem(_message.Message):
     """The UID that it had on another server: at least the uid_next of its one
     mailbox (BAD_FIELD). Needs feature level 3. 0: the next one.
     """
+    exact_time_ms: _builtins.int
+    """As in Delivery."""
     @_builtins.property
     def content(self) -> Global___Content: ...
     @_builtins.property
@@ -403,13 +415,19 @@ class AppendItem(_message.Message):
         derived: _message_pb2.Derived | None = ...,
         deleted: _builtins.bool = ...,
         uid: _builtins.int = ...,
+        exact_time_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "content", b"content", "derived", b"derived", "source", b"source"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_exact_time_ms", b"_exact_time_ms", "blob_id", b"blob_id", "content", b"content", "derived", b"derived", "exact_time_ms", b"exact_time_ms", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "content", b"content", "deleted", b"deleted", "derived", b"derived", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "source", b"source", "targets", b"targets", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exact_time_ms", b"_exact_time_ms", "blob_id", b"blob_id", "content", b"content", "deleted", b"deleted", "derived", b"derived", "exact_time_ms", b"exact_time_ms", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "source", b"source", "targets", b"targets", "uid", b"uid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__exact_time_ms: _TypeAlias = _typing.Literal["exact_time_ms"]  # noqa: Y015
+    _WhichOneofArgType__exact_time_ms: _TypeAlias = _typing.Literal["_exact_time_ms", b"_exact_time_ms"]  # noqa: Y015
     _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["content", "blob_id"]  # noqa: Y015
     _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__exact_time_ms) -> _WhichOneofReturnType__exact_time_ms | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_source) -> _WhichOneofReturnType_source | None: ...
 
 Global___AppendItem: _TypeAlias = AppendItem  # noqa: Y015

@@ -434,6 +434,11 @@ class UpdateMailboxRequest(_message.Message):
         3: uid_validity, while no UID was given (else MAILBOX_NOT_EMPTY), and
         uid_next, which is raised to that value and never lowered. The caller sees to
         it that each UID means the message that it meant there.
+
+        With feature level 4 also highest_modseq, 1 to 2^62: the MODSEQ of the
+        account and of the mailbox is raised above that value, so that it does not
+        go back for clients of the other server. Changes since a lower MODSEQ, or
+        since an earlier state of the account, then answer STATE_TOO_OLD.
         """
 
     def __init__(

@@ -96,14 +96,14 @@ def write(path: Path, content: str | bytes) -> Path:
         ("From kim@example.net Wed, 4 Jul 2007 10:30:00 +0200", WHEN_MS),
         ("From kim@example.net 2007-07-04T08:30:00Z", WHEN_MS),
         ("From ???@??? Wed Jul 04 08:30:00 2007", WHEN_MS),
-        ("From kim@example.net mer jui  4 08:30:00 2007", 0),
-        ("From kim@example.net", 0),
+        ("From kim@example.net mer jui  4 08:30:00 2007", None),
+        ("From kim@example.net", None),
         ("From MAILER-DAEMON Fri Jan  1 00:00:00 2100", 4_102_444_800_000),
-        ("From -", 0),
-        ("From ", 0),
+        ("From -", None),
+        ("From ", None),
     ],
 )
-def test_separators_of_many_forms(tmp_path: Path, line: str, received_ms: int) -> None:
+def test_separators_of_many_forms(tmp_path: Path, line: str, received_ms: int | None) -> None:
     """Each begins a message, and its date is when that was received: UTC without a zone."""
     path = write(tmp_path / "in.mbox", f"{line}\n{mail('one')}\n{line}\n{mail('two')}\n")
     found = read(path)

@@ -427,6 +427,7 @@ class UpdateMailbox(_message.Message):
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
     UID_VALIDITY_FIELD_NUMBER: _builtins.int
     UID_NEXT_FIELD_NUMBER: _builtins.int
+    MODSEQ_FLOOR_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     mailbox: _builtins.int
     parent: _builtins.int
@@ -444,6 +445,10 @@ class UpdateMailbox(_message.Message):
     """Of a mailbox that has given no UID yet. 0: as it is."""
     uid_next: _builtins.int
     """Raises UIDNEXT to this."""
+    modseq_floor: _builtins.int
+    """If not 0, raises the MODSEQ of the account and the mailbox above this. Changes since a lower
+    MODSEQ can no longer be listed.
+    """
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
     @_builtins.property
@@ -472,10 +477,11 @@ class UpdateMailbox(_message.Message):
         if_in_state: Global___AccountState | None = ...,
         uid_validity: _builtins.int = ...,
         uid_next: _builtins.int = ...,
+        modseq_floor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "_parent", b"_parent", "_role", b"_role", "_sort_order", b"_sort_order", "_subscribed", b"_subscribed", "if_in_state", b"if_in_state", "if_object", b"if_object", "name", b"name", "parent", b"parent", "retention", b"retention", "role", b"role", "sort_order", b"sort_order", "subscribed", b"subscribed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "_parent", b"_parent", "_role", b"_role", "_sort_order", b"_sort_order", "_subscribed", b"_subscribed", "account_id", b"account_id", "attributes", b"attributes", "if_in_state", b"if_in_state", "if_object", b"if_object", "mailbox", b"mailbox", "name", b"name", "parent", b"parent", "retention", b"retention", "role", b"role", "set_attributes", b"set_attributes", "set_retention", b"set_retention", "sort_order", b"sort_order", "subscribed", b"subscribed", "uid_next", b"uid_next", "uid_validity", b"uid_validity"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "_parent", b"_parent", "_role", b"_role", "_sort_order", b"_sort_order", "_subscribed", b"_subscribed", "account_id", b"account_id", "attributes", b"attributes", "if_in_state", b"if_in_state", "if_object", b"if_object", "mailbox", b"mailbox", "modseq_floor", b"modseq_floor", "name", b"name", "parent", b"parent", "retention", b"retention", "role", b"role", "set_attributes", b"set_attributes", "set_retention", b"set_retention", "sort_order", b"sort_order", "subscribed", b"subscribed", "uid_next", b"uid_next", "uid_validity", b"uid_validity"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__name: _TypeAlias = _typing.Literal["name"]  # noqa: Y015
     _WhichOneofArgType__name: _TypeAlias = _typing.Literal["_name", b"_name"]  # noqa: Y015
@@ -699,10 +705,13 @@ class Deliver(_message.Message):
     DERIVED_FIELD_NUMBER: _builtins.int
     RECIPIENTS_FIELD_NUMBER: _builtins.int
     THREAD_KEYS_FIELD_NUMBER: _builtins.int
+    ZERO_TIME_FIELD_NUMBER: _builtins.int
     internal_time_ms: _builtins.int
     """0: the command's time."""
     derived: _builtins.bytes
     """A serialized mailraft.v1.Derived."""
+    zero_time: _builtins.bool
+    """The internal time is 0, that is 1970-01-01, whatever internal_time_ms says."""
     @_builtins.property
     def body(self) -> Global___NewBody: ...
     @_builtins.property
@@ -719,10 +728,11 @@ class Deliver(_message.Message):
         derived: _builtins.bytes = ...,
         recipients: _abc.Iterable[Global___DeliverRecipient] | None = ...,
         thread_keys: _abc.Iterable[_builtins.int] | None = ...,
+        zero_time: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "derived", b"derived", "internal_time_ms", b"internal_time_ms", "recipients", b"recipients", "thread_keys", b"thread_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "derived", b"derived", "internal_time_ms", b"internal_time_ms", "recipients", b"recipients", "thread_keys", b"thread_keys", "zero_time", b"zero_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -813,6 +823,7 @@ class AppendItem(_message.Message):
     THREAD_KEYS_FIELD_NUMBER: _builtins.int
     DELETED_FIELD_NUMBER: _builtins.int
     UID_FIELD_NUMBER: _builtins.int
+    ZERO_TIME_FIELD_NUMBER: _builtins.int
     internal_time_ms: _builtins.int
     """0: the command's time."""
     derived: _builtins.bytes
@@ -821,6 +832,8 @@ class AppendItem(_message.Message):
     """The flag Deleted, in all its memberships."""
     uid: _builtins.int
     """In its one mailbox, not below UIDNEXT. 0: the next one."""
+    zero_time: _builtins.bool
+    """As Deliver.zero_time."""
     @_builtins.property
     def body(self) -> Global___NewBody: ...
     @_builtins.property
@@ -849,10 +862,11 @@ class AppendItem(_message.Message):
         thread_keys: _abc.Iterable[_builtins.int] | None = ...,
         deleted: _builtins.bool = ...,
         uid: _builtins.int = ...,
+        zero_time: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "body", b"body", "content", b"content"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "body", b"body", "content", b"content", "deleted", b"deleted", "derived", b"derived", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "targets", b"targets", "thread_keys", b"thread_keys", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "body", b"body", "content", b"content", "deleted", b"deleted", "derived", b"derived", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "targets", b"targets", "thread_keys", b"thread_keys", "uid", b"uid", "zero_time", b"zero_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["body", "blob"]  # noqa: Y015
     _WhichOneofArgType_content: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
@@ -1233,11 +1247,14 @@ class DoChore(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     DUE_MS_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
+    KEEP_MODSEQ_FLOOR_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     kind: Global___ChoreKind.ValueType
     due_ms: _builtins.int
     number: _builtins.int
     """Of a mailbox; else 0."""
+    keep_modseq_floor: _builtins.bool
+    """Trimming never lowers AccountRecord.trimmed_modseq, which a jump of the MODSEQ has raised."""
     def __init__(
         self,
         *,
@@ -1245,10 +1262,11 @@ class DoChore(_message.Message):
         kind: Global___ChoreKind.ValueType = ...,
         due_ms: _builtins.int = ...,
         number: _builtins.int = ...,
+        keep_modseq_floor: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "due_ms", b"due_ms", "kind", b"kind", "number", b"number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "due_ms", b"due_ms", "keep_modseq_floor", b"keep_modseq_floor", "kind", b"kind", "number", b"number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,66 @@
+"""Where an import keeps UIDVALIDITY, the MODSEQ never goes back for a client of the old server."""
+
+from pathlib import Path
+
+import pytest
+from tests.unit.cluster.test_importing import client, run
+from tests.unit.cluster.test_importing_uids import fill, uids_of
+from tests.unit.services.test_node import ALICE
+
+from mailraft.client import AsyncClient, errors
+from node_at_level import node_at_level
+
+__all__ = ["client"]
+
+
+@pytest.mark.parametrize("old_modseq", [1, 2, 5_000, 2**45])
+async def test_a_client_of_the_old_server_resynchronizes(
+    client: AsyncClient, tmp_path: Path, old_modseq: int
+) -> None:
+    """Every message is newer than its MODSEQ, and it gets no incomplete list of expunges."""
+    fill(tmp_path / "Maildir", "V77 N5", {1: 1, 3: 3})
+    fill(tmp_path / "Maildir/.Emptied", "V78 N9", {})
+    await run(client, tmp_path / "Maildir", keep_uids=True)
+    assert min([each.modseq async for each in client.iter_messages(ALICE)]) > old_modseq
+    for box in await client.list_mailboxes(ALICE):
+        assert box.highest_modseq > old_modseq
+        with pytest.raises(errors.StateTooOldError):
+            await client.list_mailbox_changes(ALICE, box.id, box.uid_validity, old_modseq)
+
+
+async def test_a_later_run_keeps_the_history(client: AsyncClient, tmp_path: Path) -> None:
+    """A client that has synchronized with this server gets only the changes."""
+    fill(tmp_path / "Maildir", "V77 N5", {1: 1})
+    await run(client, tmp_path / "Maildir", keep_uids=True)
+    box = await client.get_mailbox(ALICE, "INBOX")
+    fill(tmp_path / "Maildir", "V77 N6", {1: 1, 2: 5})
+    await run(client, tmp_path / "Maildir")
+    changes = await client.list_mailbox_changes(ALICE, box.id, 77, box.highest_modseq)
+    assert [each.uid for each in changes.changed] == [5]
+
+
+async def test_an_import_into_a_recreated_account_continues_above(
+    client: AsyncClient, tmp_path: Path
+) -> None:
+    """The old server may be this one."""
+    reached = []
+    for name in ("first", "second"):
+        fill(tmp_path / name, "V77 N5", {1: 1})
+        await run(client, tmp_path / name, keep_uids=True)
+        reached.append((await client.get_mailbox(ALICE, "INBOX")).highest_modseq)
+        await client.delete_account(ALICE, force=True)
+        await client.create_account(ALICE)
+    assert reached[0] < reached[1]
+
+
+async def test_below_the_feature_level_the_import_warns(tmp_path: Path) -> None:
+    """UIDs are kept as before."""
+    fill(tmp_path / "Maildir", "V77 N5", {1: 3})
+    async with (
+        node_at_level(tmp_path / "node", 3) as address,
+        AsyncClient(address, insecure=True) as mail,
+    ):
+        await mail.create_account(ALICE)
+        [note] = (await run(mail, tmp_path / "Maildir", keep_uids=True)).notes
+        assert "upgrade finalize" in note
+        assert await uids_of(mail) == ("V77 N5", {1: 3})

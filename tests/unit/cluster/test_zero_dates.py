@@ -1,0 +1,55 @@
+"""An internal date of 1970-01-01 is a date, and never means that none was given."""
+
+import datetime as dt
+import os
+from pathlib import Path
+
+import pytest
+from tests.unit.cluster.test_importing import client, run
+from tests.unit.services.test_node import ALICE
+
+from mailraft.client import AsyncClient, NewMessage
+from mailraft.cluster.mailfiles.files import write_file
+from node_at_level import node_at_level
+
+__all__ = ["client"]
+
+EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+MAIL = b"From: a@example.org\nDate: Mon, 2 Feb 2015 10:00:00 +0000\nSubject: old\n\ntext\n"
+
+
+async def dates_of(mail: AsyncClient) -> list[int]:
+    """Returns the internal dates in the INBOX."""
+    return [each.internal_time_ms async for each in mail.iter_messages(ALICE)]
+
+
+@pytest.mark.parametrize(("level", "stored_ms"), [(3, 1), (4, 0)])
+async def test_the_client_stores_it(tmp_path: Path, level: int, stored_ms: int) -> None:
+    """In every way that mail comes in; below level 4 it is one millisecond late."""
+    async with (
+        node_at_level(tmp_path, level) as address,
+        AsyncClient(address, insecure=True) as mail,
+    ):
+        await mail.create_account(ALICE)
+        for raw in (MAIL, MAIL + b"0123456789abcde\n" * 70_000):
+            await mail.deliver(raw, [ALICE], internal_time=EPOCH)
+            await mail.append(ALICE, [NewMessage(raw, internal_time=EPOCH)])
+        assert await dates_of(mail) == [stored_ms] * 4
+
+
+async def test_an_import_keeps_it(client: AsyncClient, tmp_path: Path) -> None:
+    """From the time of a Maildir file, an mbox separator and the Date field."""
+    (tmp_path / "Maildir/cur").mkdir(parents=True)
+    (tmp_path / "Maildir/cur/0.a.host:2,").write_bytes(MAIL)
+    os.utime(tmp_path / "Maildir/cur/0.a.host:2,", (0, 0))
+    (tmp_path / "INBOX").write_bytes(b"From a Thu Jan  1 00:00:00 1970\n" + MAIL + b"\n")
+    (tmp_path / "one.eml").write_bytes(MAIL.replace(b"Mon, 2 Feb 2015 10", b"1 Jan 1970 00"))
+    for name in ("Maildir", "INBOX", "one.eml"):
+        await run(client, tmp_path / name)
+    assert await dates_of(client) == [0, 0, 0]
+
+
+def test_an_exported_file_has_it(tmp_path: Path) -> None:
+    """Dovecot takes the time of the file for the internal date."""
+    write_file(tmp_path / "message", MAIL, tmp_path / "temporary", 0)
+    assert (tmp_path / "message").stat().st_mtime == 0
