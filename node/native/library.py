@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import logging
 import sysconfig
+from importlib import metadata
 from pathlib import Path
 
 from mailraft.internal.v1.native_pb2 import (
@@ -20,6 +21,7 @@ from mailraft.internal.v1.native_pb2 import (
     NativeResults,
     NativeRows,
 )
+from mailraft.node.native import build_id
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +53,8 @@ class Core:
         self.why_not = ""
         self.load(path)
 
-    def load(self, path: Path) -> None:
+    def load(self, path: Path, *, check_build: bool = True) -> None:
+        """check_build: False for a library that setup.py did not build, such as a sanitized one."""
         if not path.exists():
             self.why_not = "no C++17 compiler built it when mailraft was installed"
             return
@@ -60,11 +63,13 @@ class Core:
         except OSError as error:
             self.why_not = f"it cannot be loaded: {error}"
             return
+        # The core applies log entries. With the rules of another version it could write other
+        # bytes than the Python code on the other replicas.
+        if check_build and not _is_current(self._library):
+            self.why_not = "it was built from another version: install mailraft again"
+            return
         for name, arguments in _ARGUMENTS.items():
-            function = getattr(self._library, f"mailraft_{name}", None)
-            if function is None:
-                self.why_not = "it was built from an older version: install mailraft again"
-                return
+            function = getattr(self._library, f"mailraft_{name}")
             function.argtypes, function.restype = arguments, _Output
         self._free = ctypes.PyDLL(str(path)).mailraft_free  # too short to give up the GIL for
         self._free.argtypes, self._free.restype = (ctypes.c_void_p,), None
@@ -119,6 +124,18 @@ class Core:
             return made
         finally:
             self._free(output.owner)
+
+
+def _is_current(library: ctypes.CDLL) -> bool:
+    function = getattr(library, "mailraft_build_id", None)
+    if function is None:  # built before 0.5.0
+        return False
+    function.argtypes, function.restype = (), ctypes.c_char_p
+    try:
+        version = metadata.version("mailraft")
+    except metadata.PackageNotFoundError:
+        return False
+    return build_id.is_current(function().decode(errors="replace"), version)
 
 
 core = Core(PATH)

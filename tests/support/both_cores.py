@@ -20,7 +20,7 @@ from mailraft.node.services.mime import derive
 from mailraft.node.services.writing import content, native_parts, parts, results
 
 if "MAILRAFT_TEST_CORE" in os.environ:  # one with sanitizers: make fuzz-native
-    core.load(Path(os.environ["MAILRAFT_TEST_CORE"]))
+    core.load(Path(os.environ["MAILRAFT_TEST_CORE"]), check_build=False)
     assert not core.why_not
 
 needs_core = pytest.mark.skipif(bool(core.why_not), reason=f"no native core: {core.why_not}")

@@ -35,8 +35,14 @@ static Output output_of(Work work) noexcept {
   }
 }
 
+#ifndef MAILRAFT_BUILD_ID  // setup.py defines it (build_id.py)
+#define MAILRAFT_BUILD_ID ""
+#endif
+
 #pragma GCC visibility push(default)
 extern "C" {
+
+const char* mailraft_build_id() { return MAILRAFT_BUILD_ID; }
 
 Output mailraft_apply(const char* payload, size_t size, const char* rows, size_t rows_size) {
   return output_of([=] { return machine::apply(INPUT(payload, size), INPUT(rows, rows_size)); });

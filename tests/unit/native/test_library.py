@@ -3,11 +3,14 @@
 import os
 import re
 import shutil
+import subprocess
+from importlib import metadata
 
 import pytest
 
 from mailraft.node.mailstore import errors, rules
 from mailraft.node.mailstore.accounts import accounts
+from mailraft.node.native import build_id
 from mailraft.node.native.library import PATH, Core, core
 from mailraft.node.services import validate
 from mailraft.node.services.mime import addresses, derive, message_ids, preview
@@ -40,3 +43,24 @@ def test_without_it(tmp_path, content, why):
     missing = Core(tmp_path / "core.so")
     assert (missing.name, missing.derive(b"To: a@b\n\n")) == ("python", None)
     assert why in missing.why_not
+
+
+@pytest.mark.skipif(not shutil.which("c++"), reason="no compiler")
+@pytest.mark.parametrize(
+    "built", [None, build_id.build_id("0.1.0"), f"{metadata.version('mailraft')}/other sources"]
+)
+def test_a_core_of_another_version_is_not_used(tmp_path, built):
+    """It has no build id, that of another release, or that of other sources."""
+    source = "" if built is None else f'extern "C" auto mailraft_build_id() {{ return "{built}"; }}'
+    (tmp_path / "core.cpp").write_text(source)
+    command = [shutil.which("c++"), "-shared", "-fPIC", "core.cpp", "-o", "core.so"]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    stale = Core(tmp_path / "core.so")
+    assert (stale.name, stale.derive(b"To: a@b\n\n")) == ("python", None)
+    assert "another version" in stale.why_not
+
+
+def test_without_sources_the_version_decides(tmp_path):
+    """A wheel has no C++ files."""
+    assert build_id.is_current("1.0/digest", "1.0", tmp_path)
+    assert not build_id.is_current("0.9/digest", "1.0", tmp_path)
