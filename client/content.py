@@ -95,11 +95,15 @@ class Upload:
         data: bytes | BinaryIO,
         request_id: bytes,
         write_options: common_pb2.WriteOptions,
+        for_request_id: bytes = b"",
     ) -> None:
         self._file: BinaryIO = io.BytesIO(data) if isinstance(data, bytes) else data
         self._start = self._file.tell()
         self._header = blob_pb2.UploadHeader(
-            account_id=account_id, request_id=request_id, write_options=write_options
+            account_id=account_id,
+            request_id=request_id,
+            write_options=write_options,
+            for_request_id=for_request_id,
         )
 
     def measure(self) -> None:

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator
 import google_crc32c
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.mailstore.accounts.incarnations import remembered
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.proposals import Committed
 from mailraft.node.replica.shard import Replica
@@ -73,7 +74,18 @@ class _Upload:
         begin = command_pb2.BeginUpload(
             account_id=header.account_id, size_bytes=header.size_bytes, sha256=header.sha256
         )
-        committed, outcome = await self._propose(command_pb2.Command(begin_upload=begin))
+        committed = await self._commit(command_pb2.Command(begin_upload=begin))
+        try:
+            reply = mutations.reply_of(committed)
+        except errors.OverQuotaError:
+            stored = self._stored_before()
+            if stored is None:
+                raise
+            stored.served.CopyFrom(
+                await self._level.reached(self._replica, committed, self._call())
+            )
+            return stored
+        outcome = reply.upload
         if not outcome.HasField("blob"):
             await self._resume(outcome.offset_bytes)
             committed, outcome = await self._take(requests)
@@ -84,6 +96,23 @@ class _Upload:
             size_bytes=header.size_bytes,
             expires_time_ms=outcome.expires_ms,
         )
+
+    def _stored_before(self) -> pb.UploadBlobResponse | None:
+        """Returns the blob that an earlier attempt of the same delivery or append has stored.
+
+        That message counts against the quota already, so the retry must not be refused for it.
+        """
+        header, view = self._header, self._replica.view
+        known = remembered(view, header.for_request_id, header.account_id)
+        reply = command_pb2.Reply.FromString(b"" if known is None else known.reply)
+        for message in reply.append.messages:
+            if (message.size_bytes, message.sha256) == (header.size_bytes, header.sha256):
+                return pb.UploadBlobResponse(
+                    state=convert.state_token(reply.state),
+                    blob_id=tokens.blob_id(message.body.index, message.body.ordinal),
+                    size_bytes=header.size_bytes,
+                )
+        return None
 
     async def _resume(self, offset_bytes: int) -> None:
         """Hash what is there already, so that the whole can be compared at the end."""
@@ -144,12 +173,15 @@ class _Upload:
     async def _propose(
         self, command: command_pb2.Command, *packed: bytes
     ) -> tuple[Committed, command_pb2.UploadOutcome]:
+        committed = await self._commit(command, *packed)
+        return committed, mutations.reply_of(committed).upload
+
+    async def _commit(self, command: command_pb2.Command, *packed: bytes) -> Committed:
         header, call = self._header, self._call()
         command.request_id = header.request_id
         incarnation = header.write_options.incarnation
         await incarnations.require(command, header.account_id, incarnation, self._replica, call)
-        committed = await mutations.propose(self._replica, command, call, packed)
-        return committed, mutations.reply_of(committed).upload
+        return await mutations.propose(self._replica, command, call, packed)
 
     def _call(self) -> Call:
         return Call(self._node, self._node.now_s() + PART_DEADLINE_S)

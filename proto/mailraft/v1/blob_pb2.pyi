@@ -161,6 +161,7 @@ class UploadHeader(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     SHA256_FIELD_NUMBER: _builtins.int
     OFFSET_BYTES_FIELD_NUMBER: _builtins.int
+    FOR_REQUEST_ID_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     """Names the upload within the account."""
@@ -171,6 +172,11 @@ class UploadHeader(_message.Message):
     offset_bytes: _builtins.int
     """Where the first chunk begins: 0, or where an earlier attempt got to. If that
     is not what is stored, UPLOAD_OFFSET_MISMATCH tells the right one.
+    """
+    for_request_id: _builtins.bytes
+    """The request_id of the delivery or append that will name the blob; may be
+    empty. If that request has already stored these bytes in this account, the
+    answer is its blob_id instead of OVER_QUOTA, so that a retry is recognized.
     """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
@@ -183,10 +189,11 @@ class UploadHeader(_message.Message):
         size_bytes: _builtins.int = ...,
         sha256: _builtins.bytes = ...,
         offset_bytes: _builtins.int = ...,
+        for_request_id: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "offset_bytes", b"offset_bytes", "request_id", b"request_id", "sha256", b"sha256", "size_bytes", b"size_bytes", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "for_request_id", b"for_request_id", "offset_bytes", b"offset_bytes", "request_id", b"request_id", "sha256", b"sha256", "size_bytes", b"size_bytes", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

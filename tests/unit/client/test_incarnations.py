@@ -67,6 +67,8 @@ def calls_of(view: AsyncClient, message_id: str) -> list[Callable[[], Awaitable[
         lambda: view.search_messages("alice"),
         lambda: view.wait_committed("alice", request_ids.next()),
         lambda: view.append("alice", [MAIL]),
+        lambda: view.append("alice", [LARGE]),
+        lambda: view.upload("alice", MAIL),
         lambda: view.deliver(MAIL, ["alice"]),
         lambda: view.create_mailbox("alice", "Work"),
         lambda: view.expunge_messages("alice", [message_id]),
