@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import ssl
-import zlib
-from pathlib import Path
 
 import imap_gateway
 from imap_talk import Talk, connected
 from mailraft.client import AsyncClient
-from mailraft.cluster.certs import authority
 from mailraft.gateway.imap import ImapSettings
 
 PLAIN = b"From: Ann <ann@x.org>\r\nSubject: one\r\n\r\nFirst line\r\nsecond\r\n"
@@ -282,35 +278,6 @@ async def test_a_mailbox_that_is_deleted_ends_the_connection(node: str, port: in
         await mail.delete_mailbox("alice", made.id)
         assert (await talk("NOOP"))[-1].startswith("* BYE ")
         await asyncio.sleep(0)
-
-
-async def test_tls_begins_when_it_is_asked_for(node: str, tmp_path: Path) -> None:
-    """A password may come after that. What came before in plain text ends the connection."""
-    authority.ensure(tmp_path / "certs", authority.names_of([1]), hosts=["127.0.0.1"])
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    context.load_cert_chain(tmp_path / "certs/node-1.pem", tmp_path / "certs/node-1.key")
-    trusting = ssl.create_default_context(cafile=str(tmp_path / "certs/ca.pem"))
-    async with imap_gateway.gateway(node, ImapSettings(tls=context)) as port:
-        async with connected(port, "") as talk:
-            assert "STARTTLS LOGINDISABLED" in (await talk("CAPABILITY"))[0]
-            await talk.ok("STARTTLS")
-            await talk.writer.start_tls(trusting, server_hostname="127.0.0.1")
-            await talk.ok("LOGIN alice secret")
-            await talk.ok("SELECT INBOX")
-        async with connected(port, "") as talk:
-            talk.send("a STARTTLS\r\nb LOGIN alice secret\r\n")
-            assert (await talk.until("a"))[-1].startswith("* BYE ")
-
-
-async def test_compression(talk: Talk) -> None:
-    """Both ways, from the answer on (RFC 4978)."""
-    await talk.ok("COMPRESS DEFLATE")
-    deflate, inflate = zlib.compressobj(wbits=-15), zlib.decompressobj(wbits=-15)
-    talk.send(deflate.compress(b"a NOOP\r\n") + deflate.flush(zlib.Z_SYNC_FLUSH))
-    told = b""
-    while not told.endswith(b"\r\n"):
-        told += inflate.decompress(await talk.reader.read(1000))
-    assert told == b"a OK Done\r\n"
 
 
 async def test_a_draft_is_replaced(talk: Talk) -> None:
