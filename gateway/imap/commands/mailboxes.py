@@ -184,9 +184,9 @@ async def _deleted_bytes(connection: Connection, mailbox: mailbox_pb2.Mailbox) -
 
 
 async def _status(connection: Connection, command: c.Status) -> str:
-    mailbox = await folders.find(connection.mail, connection.account, command.mailbox)
     if "HIGHESTMODSEQ" in command.items:
         connection.enable_condstore()
+    mailbox = await folders.find(connection.mail, connection.account, command.mailbox)
     await tell_status(connection, command.mailbox, mailbox, command.items)
     return "STATUS completed"
 

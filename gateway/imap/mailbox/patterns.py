@@ -15,6 +15,7 @@ from mailraft.gateway.special_use import INBOX
 PATTERNS_MAX_CHARS = 32 * 1024
 WILDCARD_PATTERNS_MAX_CHARS = 8 * 1024
 _WILDCARDS = re.compile(r"[*%]+")
+_INBOX_PREFIX = re.compile(r"(i|in|inb|inbo|inbox)(?=[*%/])", re.IGNORECASE | re.ASCII)
 
 
 class Patterns:
@@ -35,12 +36,19 @@ class Patterns:
         self._matches_inbox = INBOX in upper or _Automaton(
             each for each in upper if _WILDCARDS.search(each)
         ).accepts(INBOX)
+        self._below_inbox = _Automaton(
+            prefix[0].upper() + each[prefix.end() :]
+            for each in wild
+            if (prefix := _INBOX_PREFIX.match(each))
+        )
 
     def match(self, path: str) -> str | None:
         """Return the normalized name if a pattern matches all of it, and None otherwise."""
         if path == INBOX:
             return path if self._matches_inbox else None
         path = names.normalize(path)
+        if path.startswith(INBOX + SEPARATOR) and self._below_inbox.accepts(path):
+            return path
         return path if path in self._exact or self._automaton.accepts(path) else None
 
 
