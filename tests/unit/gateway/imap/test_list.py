@@ -58,3 +58,11 @@ def test_worst_cases_are_cheap() -> None:
     assert not Patterns("", ["*a%" + "a" * 100 + "b", "*a%a" * 200 + "b"]).match(path)
     assert utf7.decode("&-" * 8000) == "&" * 8000
     assert time.thread_time() - start_s < 0.2
+
+
+async def test_inferiors_of_inbox(talk: Talk) -> None:
+    """Only the INBOX level of a name is case-insensitive."""
+    for name in ("INBOX/a", "INBOXa"):
+        await talk.ok(f"CREATE {name}")
+    assert await talk.ok('LIST "" inb*a') == ['* LIST (\\HasNoChildren) "/" "INBOX/a"']
+    assert await talk.ok('LIST "" inb*A') == []

@@ -1,0 +1,208 @@
+"""A seeded generator of IMAP commands."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from random import Random
+
+from tests.dovecot import messages
+
+# Messages are stored only in these mailboxes, which are never deleted or renamed.
+MAIL_MAILBOXES = ("INBOX", "Work", "Old")
+_NAMES = ("a", "a/b", "a/b/c", "a/d", "e", "e/f", "A", "x y", "K&APw-che", "INBOX/sub", 'q\\"r')
+_PATTERNS = ("*", "%", "%/%", "a*", "a/%", "*b", "%/b/%", "inbox", "InB*", "e", "*/*", "K&APw-%")
+_SYSTEM_FLAGS = ("\\Seen", "\\Answered", "\\Flagged", "\\Deleted", "\\Draft")
+_KEYWORDS = ("$Forwarded", "work", "$label1")
+_STATUS_ITEMS = ("MESSAGES", "UIDNEXT", "UNSEEN", "SIZE", "UIDVALIDITY", "HIGHESTMODSEQ")
+_FETCH_ITEMS = (
+    *("FLAGS", "UID", "INTERNALDATE", "RFC822.SIZE", "ENVELOPE", "BODY", "BODYSTRUCTURE"),
+    *("RFC822", "RFC822.HEADER", "RFC822.TEXT"),
+)
+_HEADER_SECTIONS = (
+    *("HEADER", "TEXT", "HEADER.FIELDS (FROM X-LABEL)", "HEADER.FIELDS (MISSING)"),
+    "HEADER.FIELDS.NOT (TO SUBJECT)",
+)
+_FLAG_KEYS = ("SEEN", "ANSWERED", "FLAGGED", "DELETED", "DRAFT")
+# The RFCs do not define SENTBEFORE and its relatives for a message without a Date header.
+_DATE_KEYS = tuple(
+    prefix + key for prefix in ("", 'HEADER Date "" SENT') for key in ("BEFORE", "ON", "SINCE")
+)
+_ADDRESS_TEXTS = ("ann", "BOB@", "example.org", "Miller", "carol", "Dörte", "+tag")
+_SORT_KEYS = ("ARRIVAL", "CC", "DATE", "FROM", "SIZE", "SUBJECT", "TO", "DISPLAYFROM", "DISPLAYTO")
+
+
+@dataclass
+class State:
+    """What the generator knows about the session, from the responses of Dovecot."""
+
+    exists: int = 0
+    appended: int = 0
+    read_only: bool = False
+    mailbox: str = ""
+
+
+def literal(text: str) -> str:
+    """Return the text as a non-synchronizing literal."""
+    return f"{{{len(text.encode())}+}}\r\n{text}"
+
+
+class Generator:
+    """Generates the commands of one session."""
+
+    def __init__(self, rng: Random, state: State) -> None:
+        self._rng, self._state = rng, state
+
+    def prologue(self) -> list[str]:
+        """Return the commands that prepare a new account."""
+        extension = self._rng.choice(("", "", "CONDSTORE", "QRESYNC"))
+        return [
+            *([f"ENABLE {extension}"] if extension else []),
+            "SUBSCRIBE INBOX",
+            *(f"CREATE {name}" for name in MAIL_MAILBOXES[1:]),
+            *(self._append("INBOX") for _ in range(6)),
+            "SELECT INBOX",
+        ]
+
+    def next(self) -> str:
+        """Return a random command."""
+        weights: dict[Callable[[], str], int] = {
+            self._append: 8,
+            self._select: 3,
+            self._fetch: 20,
+            self._store: 10,
+            self._search: 16,
+            self._sort: 8,
+            self._thread: 4,
+            self._copy: 4,
+            self._expunge: 3,
+            self._manage_mailbox: 10,
+            self._list: 10,
+            self._status: 3,
+        }
+        return self._rng.choices(list(weights), list(weights.values()))[0]()
+
+    def _one(self, *choices: str) -> str:
+        return self._rng.choice(choices)
+
+    def _some(self, choices: tuple[str, ...], least: int = 1) -> str:
+        return " ".join(self._rng.sample(choices, self._rng.randint(least, min(3, len(choices)))))
+
+    def _set(self, by_uid: bool) -> str:
+        highest = self._state.appended + 3 if by_uid else self._state.exists
+
+        def number() -> str:
+            return "*" if self._rng.random() < 0.15 else str(self._rng.randint(1, highest))
+
+        ranges = (self._one(number(), f"{number()}:{number()}") for _ in range(2))
+        return self._one(",".join(ranges), f"{number()}:{number()}", "1:*")
+
+    def _on_messages(self, verb: str) -> str:
+        by_uid = not self._state.exists or self._rng.random() < 0.5
+        numbers = "$" if self._rng.random() < 0.05 else self._set(by_uid)
+        return f"{'UID ' * by_uid}{verb} {numbers}"
+
+    def _flags(self) -> str:
+        return f"({self._some(_SYSTEM_FLAGS + _KEYWORDS, least=0)})"
+
+    def _append(self, mailbox: str = "") -> str:
+        self._state.appended += 1
+        content = literal(messages.message(self._rng, self._state.appended))
+        mailbox = mailbox or self._one(*MAIL_MAILBOXES, "inbox", "missing")
+        return f'APPEND {mailbox} {self._flags()} "{messages.date_time(self._rng, "-")}" {content}'
+
+    def _select(self) -> str:
+        return f"{self._one('SELECT', 'SELECT', 'EXAMINE')} {self._one('INBOX', *MAIL_MAILBOXES)}"
+
+    def _fetch(self) -> str:
+        part = self._one("1", "1", "2", "3", "1.1", "1.2", "2.1")
+        section = self._one("", part, part, f"{part}.MIME", *_HEADER_SECTIONS)
+        partial = self._one("", "", f"<{self._rng.randrange(300)}.{self._rng.randint(1, 200)}>")
+        items = self._one(
+            self._one("ALL", "FAST", "FULL"),
+            f"({self._some(_FETCH_ITEMS)})",
+            f"({self._some(_FETCH_ITEMS)})",
+            f"(BODY BODY.PEEK[{section}]{partial})",
+            f"(FLAGS BODY BODY[{section}]{partial})",
+        )
+        return f"{self._on_messages('FETCH')} {items}"
+
+    def _store(self) -> str:
+        action = f"{self._one('+', '+', '-', '')}FLAGS{self._one('', '', '.SILENT')}"
+        return f"{self._on_messages('STORE')} {action} {self._flags()}"
+
+    def _key(self, depth: int = 0) -> str:
+        word = self._one(*messages.WORDS)
+        word = self._one(word, word.upper(), word[1:4])
+        keys: list[Callable[[], str]] = [
+            lambda: self._one("", "UN") + self._one(*_FLAG_KEYS),
+            lambda: f"{self._one('KEYWORD', 'UNKEYWORD')} {self._one(*_KEYWORDS, 'WORK')}",
+            lambda: f"({self._one(*_DATE_KEYS)} {self._rng.randint(10, 14)}-Mar-2024)",
+            lambda: f"{self._one('LARGER', 'SMALLER')} {self._rng.randrange(200, 900)}",
+            lambda: f"{self._one('SUBJECT', 'BODY', 'TEXT', 'HEADER X-Label')} {literal(word)}",
+            lambda: f"{self._one('FROM', 'TO', 'CC', 'BCC')} {literal(self._one(*_ADDRESS_TEXTS))}",
+            lambda: f'HEADER {self._one("Cc", "References", "x-label", "Subject")} ""',
+            lambda: f"UID {self._set(by_uid=True)}",
+            lambda: self._set(by_uid=False) if self._state.exists else "ALL",
+        ]
+        if depth < 2:
+            keys += [
+                lambda: f"NOT {self._key(depth + 1)}",
+                lambda: f"OR {self._key(depth + 1)} {self._key(depth + 1)}",
+                lambda: f"({self._key(depth + 1)} {self._key(depth + 1)})",
+            ]
+        return self._rng.choice(keys)()
+
+    def _return_options(self) -> str:
+        return self._one("", "", f"RETURN ({self._some(('MIN', 'MAX', 'ALL', 'COUNT'), 0)}) ")
+
+    def _search(self) -> str:
+        options = "RETURN (SAVE) " if self._rng.random() < 0.15 else self._return_options()
+        return f"{self._one('', 'UID ')}SEARCH {options}CHARSET UTF-8 {self._key()}"
+
+    def _sort(self) -> str:
+        names = self._some(_SORT_KEYS).split()
+        # Only this form can be sent to a fresh copy; see alignment.needs_fresh_copy.
+        on_copy = self._rng.random() < 0.4
+        if len(names) > 1 and not on_copy:
+            names[0] = self._one("ARRIVAL", "DATE", "SIZE")
+        keys = " ".join(self._one("", "REVERSE ") + name for name in dict.fromkeys(names))
+        if on_copy:
+            return f"SORT {self._return_options()}({keys}) UTF-8 ALL"
+        criteria = self._one("ALL", self._key())
+        return f"{self._one('', 'UID ')}SORT {self._return_options()}({keys}) UTF-8 {criteria}"
+
+    def _thread(self) -> str:
+        algorithm = self._one("REFERENCES", "ORDEREDSUBJECT")
+        prefix = "" if algorithm == "ORDEREDSUBJECT" else self._one("", "UID ")
+        return f"{prefix}THREAD {algorithm} UTF-8 {self._one('ALL', 'UNSEEN')}"
+
+    def _copy(self) -> str:
+        # Copies would otherwise double the size of a mailbox again and again.
+        if self._state.exists > 30:
+            return "NOOP" if self._state.read_only else "UID MOVE 1:* Old"
+        verb = "COPY" if self._state.read_only else self._one("COPY", "MOVE")
+        return f"{self._on_messages(verb)} {self._one(*MAIL_MAILBOXES, 'missing')}"
+
+    def _expunge(self) -> str:
+        return self._one("EXPUNGE", f"UID EXPUNGE {self._set(by_uid=True)}", "NOOP", "CHECK")
+
+    def _manage_mailbox(self) -> str:
+        name, other = self._one(*_NAMES), self._one(*_NAMES)
+        verb = self._one("CREATE", "CREATE", "DELETE", "SUBSCRIBE", "UNSUBSCRIBE", "RENAME")
+        return f'RENAME "{name}" "{other}"' if verb == "RENAME" else f'{verb} "{name}"'
+
+    def _list(self) -> str:
+        reference, pattern = self._one("", "", "", "a/", "a"), self._one(*_PATTERNS)
+        selection = self._one("", "(SUBSCRIBED) ", "(SUBSCRIBED RECURSIVEMATCH) ")
+        options = self._one("CHILDREN", "CHILDREN SUBSCRIBED", "CHILDREN STATUS (MESSAGES)")
+        patterns = self._one(f'"{pattern}"', f'("{pattern}" "{self._one(*_PATTERNS)}")')
+        return self._one(
+            f'LIST "{reference}" "{pattern}"',
+            f'LSUB "{reference}" "{pattern}"',
+            f'LIST {selection}"{reference}" {patterns} RETURN ({options})',
+        )
+
+    def _status(self) -> str:
+        name = self._one(*MAIL_MAILBOXES, self._one(*_NAMES))
+        return f'STATUS "{name}" ({self._some(_STATUS_ITEMS)})'

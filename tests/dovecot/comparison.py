@@ -1,0 +1,139 @@
+"""Sends the same commands to mailraft and Dovecot, and compares the responses."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+
+from tests.dovecot.alignment import align, execute_on_copy, needs_fresh_copy, undelete_copies
+from tests.dovecot.commands import Generator, State
+from tests.dovecot.differences import Mismatch, explain
+from tests.dovecot.normalize import Facts, Normalizer
+from tests.dovecot.protocol import Client
+from tests.dovecot.server import Dovecot, dovecot
+
+import imap_gateway
+from mailraft.client import AsyncClient
+
+COMMANDS_PER_SESSION = 150
+# After one of these has had different effects, all later responses would differ too.
+_WRITES = (
+    *("APPEND", "COPY", "MOVE", "STORE", "EXPUNGE", "SELECT", "EXAMINE"),
+    *("CREATE", "DELETE", "RENAME", "SUBSCRIBE", "UNSUBSCRIBE"),
+)
+
+
+@dataclass
+class Report:
+    """The totals of a run. A check is the comparison of one fact."""
+
+    commands: int = 0
+    checks: int = 0
+    intended: Counter[str] = field(default_factory=Counter)
+    faults: list[str] = field(default_factory=list)
+
+
+class Session:
+    """One connection to each server, and a second one to Dovecot for alignment.py."""
+
+    def __init__(
+        self, seed: int, mailraft: Client, reference: Client, helper: Client, report: Report
+    ) -> None:
+        self._seed, self._report, self._helper = seed, report, helper
+        self._clients = (mailraft, reference)
+        self._normalizers = (Normalizer(), Normalizer())
+        self._state = State()
+        self._diverged = False
+
+    async def run(self, verbose: bool) -> None:
+        """Compare the responses to the commands of this seed."""
+        generator = Generator(Random(self._seed), self._state)
+        prologue = generator.prologue()
+        for step in range(COMMANDS_PER_SESSION):
+            command = prologue[step] if step < len(prologue) else generator.next()
+            if verbose:
+                print(f"{step}: {command}")
+            await self._compare(step, command)
+            if "STORE" in command.split()[:2] and not self._diverged:
+                # The response to STORE may omit messages, so it does not prove the effect.
+                await self._compare(step, "UID FETCH 1:* FLAGS")
+            if self._diverged:
+                return
+
+    async def _execute(self, command: str) -> list[Facts]:
+        mailraft, reference = self._clients
+        responses = await asyncio.gather(
+            mailraft.execute(command),
+            execute_on_copy(self._helper, self._state.mailbox, command)
+            if needs_fresh_copy(command)
+            else reference.execute(command),
+        )
+        return [it.facts(each) for it, each in zip(self._normalizers, responses, strict=True)]
+
+    async def _compare(self, step: int, command: str) -> None:
+        ours, theirs = await self._execute(command)
+        self._state.exists = theirs["EXISTS",]
+        if command.startswith(("SELECT", "EXAMINE")):
+            self._state.read_only = command.startswith("EXAMINE")
+            self._state.mailbox = command.partition(" ")[2]
+        await align(command, *self._clients, [it["status",] == "OK" for it in (ours, theirs)])
+        if copies := [uid for _, uid in theirs.get(("COPYUID",), ())]:
+            await undelete_copies(
+                command.rpartition(" ")[2], copies, self._clients[1], self._helper
+            )
+        # When the status differs, the remaining facts differ only as a consequence.
+        keys = ours | theirs if ours["status",] == theirs["status",] else [("status",)]
+        self._report.commands += 1
+        self._report.checks += len(keys)
+        for key in keys:
+            mismatch = Mismatch(command, self._state.read_only, key, ours, theirs)
+            if mismatch.mailraft == mismatch.dovecot:
+                continue
+            if difference := explain(mismatch):
+                self._report.intended[difference.name] += 1
+                continue
+            self._report.faults.append(
+                f"seed {self._seed}, step {step}: {command[:200]!r}\n  {key}\n"
+                f"  mailraft: {mismatch.mailraft!r}\n  Dovecot:  {mismatch.dovecot!r}"
+            )
+            self._diverged = mismatch.verb in _WRITES or ours["status",] == "disconnected"
+            return
+
+
+class Comparison:
+    """Both servers, and the report of the sessions so far."""
+
+    def __init__(self, mail: AsyncClient, port: int, reference: Dovecot) -> None:
+        self._mail, self._port, self._reference = mail, port, reference
+        self.report = Report()
+
+    async def run_session(self, seed: int, verbose: bool = False) -> None:
+        """Run one session. Its commands depend only on the seed."""
+        user, password = f"user{seed}", imap_gateway.PASSWORD
+        await self._mail.create_account(user)
+        with (
+            closing(await Client.log_in(self._port, user, password)) as ours,
+            closing(await Client.log_in(self._reference.port, user, password)) as theirs,
+            closing(await Client.log_in(self._reference.port, user, password)) as helper,
+        ):
+            await Session(seed, ours, theirs, helper, self.report).run(verbose)
+            await asyncio.gather(*(each.execute("LOGOUT") for each in (ours, theirs, helper)))
+        await self._mail.delete_account(user, force=True)
+        self._reference.remove_user(user)
+
+
+@asynccontextmanager
+async def both_servers(directory: Path) -> AsyncIterator[Comparison]:
+    """Start Dovecot, and a node with a gateway in this process."""
+    async with (
+        dovecot() as reference,
+        imap_gateway.one_node(directory) as address,
+        imap_gateway.gateway(address) as port,
+        AsyncClient(address, insecure=True) as mail,
+    ):
+        yield Comparison(mail, port, reference)

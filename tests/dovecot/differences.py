@@ -1,0 +1,153 @@
+"""The intended differences between mailraft and Dovecot, each with its reason."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import Any
+
+from tests.dovecot.normalize import Facts
+
+ABSENT = "(absent)"
+
+
+@dataclass(frozen=True)
+class Mismatch:
+    """One fact on which the two servers disagree."""
+
+    command: str
+    read_only: bool
+    key: tuple[Any, ...]
+    mailraft_facts: Facts
+    dovecot_facts: Facts
+
+    @property
+    def mailraft(self) -> Any:
+        """The value in the response of mailraft."""
+        return self.mailraft_facts.get(self.key, ABSENT)
+
+    @property
+    def dovecot(self) -> Any:
+        """The value in the response of Dovecot."""
+        return self.dovecot_facts.get(self.key, ABSENT)
+
+    @property
+    def values(self) -> tuple[Any, Any]:
+        """The values of mailraft and of Dovecot."""
+        return self.mailraft, self.dovecot
+
+    @property
+    def item(self) -> str:
+        """The name of the FETCH item, or an empty string for any other fact."""
+        return self.key[2] if self.key[0] == "FETCH" else ""
+
+    @property
+    def verb(self) -> str:
+        """The name of the command, without UID."""
+        return self.command.removeprefix("UID ").partition(" ")[0]
+
+
+@dataclass(frozen=True)
+class Difference:
+    """A class of mismatches in which mailraft is correct. A fault never belongs here."""
+
+    name: str
+    reason: str
+    # This is None if alignment.py prevents the mismatch.
+    covers: Callable[[Mismatch], bool] | None
+
+
+def _is_missing_part(mismatch: Mismatch) -> bool:
+    section = re.match(r"BODY\[([\d.]*\d)", mismatch.item)
+    if section is None or mismatch.mailraft is not None:
+        return False
+    parts = _parts(mismatch.dovecot_facts["FETCH", mismatch.key[1], "BODY"])
+    for number in map(int, section[1].split(".")):
+        if number > len(parts):
+            return True
+        part = parts[number - 1]
+        if part[:2] == ["message", "rfc822"]:
+            parts = _parts(part[8])
+        else:
+            parts = _parts(part) if isinstance(part[0], list) else []
+    return False
+
+
+def _parts(body: list[Any]) -> list[Any]:
+    """Return the numbered parts of a message. A body that is not multipart is part 1."""
+    return list(takewhile(lambda each: isinstance(each, list), body)) or [body]
+
+
+INTENDED = (
+    Difference(
+        "SUBSCRIBE accepts a name without a mailbox",
+        "RFC 9051 section 6.3.7 allows both. Some clients subscribe before they create.",
+        lambda it: it.verb == "SUBSCRIBE" and it.values == ("OK", "NO"),
+    ),
+    Difference(
+        "DELETE refuses a mailbox with children",
+        "RFC 9051 section 6.3.5 allows HASCHILDREN. The store has no unselectable mailboxes.",
+        lambda it: it.verb == "DELETE" and ("HASCHILDREN",) in it.mailraft_facts,
+    ),
+    Difference(
+        "CREATE and RENAME create selectable superiors",
+        "RFC 9051 section 6.3.4 allows both. alignment.py creates them in Dovecot.",
+        None,
+    ),
+    Difference(
+        "RENAME also subscribes the new name of a subscribed mailbox",
+        "Otherwise the mailbox would vanish from other clients. alignment.py does so in Dovecot.",
+        None,
+    ),
+    Difference(
+        "COPY and MOVE do not carry the Deleted flag",
+        "The flag belongs to the mailbox, and the next EXPUNGE must not destroy a rescued message. "
+        "RFC 9051 section 6.4.7 only recommends it. alignment.py removes the flag in Dovecot.",
+        None,
+    ),
+    Difference(
+        "A write to a read-only mailbox gets NO",
+        "Dovecot ignores the command and answers OK, which hides the failure from the client.",
+        lambda it: it.read_only and it.verb in ("STORE", "EXPUNGE") and it.values == ("NO", "OK"),
+    ),
+    Difference(
+        "STORE also reports messages that it did not change",
+        "RFC 9051 section 6.4.6 asks for the new value. A FETCH after each STORE compares flags.",
+        lambda it: it.verb == "STORE" and bool(it.item) and it.dovecot == ABSENT,
+    ),
+    Difference(
+        "A flag update includes the UID once CONDSTORE is enabled",
+        "RFC 7162 section 3.1 requires it.",
+        lambda it: it.item == "UID" and it.dovecot == ABSENT,
+    ),
+    Difference(
+        "A body part that does not exist is NIL",
+        "RFC 9051 section 6.4.5 does not define the result. Dovecot returns some string.",
+        _is_missing_part,
+    ),
+    Difference(
+        "COPY and MOVE to a missing mailbox fail even if no UID matches",
+        "RFC 9051 section 6.4.7 requires TRYCREATE. Dovecot answers OK before it looks.",
+        lambda it: (
+            it.verb in ("COPY", "MOVE")
+            and it.command.endswith(" missing")
+            and it.values == ("NO", "OK")
+        ),
+    ),
+    Difference(
+        "SEARCH does not define the spelling of a keyword",
+        "Dovecot keeps the first spelling that it sees, even in a search key.",
+        lambda it: (
+            it.item == "FLAGS"
+            and "WORK" in it.dovecot
+            and it.mailraft == sorted(each.replace("WORK", "work") for each in it.dovecot)
+        ),
+    ),
+)
+
+
+def explain(mismatch: Mismatch) -> Difference | None:
+    """Return the intended difference that covers the mismatch, or None if it is a fault."""
+    return next((each for each in INTENDED if each.covers and each.covers(mismatch)), None)

@@ -1,0 +1,97 @@
+"""A private Dovecot instance on loopback that serves as the reference."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from bench.compare.daemon import Daemon, make_folder, own, ready
+
+from mailraft.cluster.local.ports import choose
+
+# With LAYOUT=index, mailbox names are independent of the file system, as they are in mailraft.
+_CONFIG = """\
+base_dir = {directory}/run
+state_dir = {directory}/state
+log_path = /dev/stderr
+listen = 127.0.0.1
+protocols = imap
+ssl = no
+disable_plaintext_auth = no
+mail_location = sdbox:{directory}/mail/%n:LAYOUT=index
+mail_fsync = never
+first_valid_uid = 1
+import_environment = TZ=UTC
+namespace inbox {{
+  inbox = yes
+  separator = /
+}}
+passdb {{
+  driver = static
+  args = nopassword=y
+}}
+userdb {{
+  driver = static
+  args = uid=mail gid=mail home={directory}/mail/%n
+}}
+service imap-login {{
+  chroot =
+  inet_listener imap {{
+    port = {port}
+  }}
+  inet_listener imaps {{
+    port = 0
+  }}
+}}
+service anvil {{
+  chroot =
+}}
+"""
+
+
+def unavailable_reason() -> str:
+    """Return why Dovecot cannot run on this machine, or an empty string if it can."""
+    if not (shutil.which("dovecot") and Path("/usr/lib/dovecot/imap").exists()):
+        return "Debian's package dovecot-imapd is not installed"
+    return "" if os.geteuid() == 0 else "Dovecot must be started as root"
+
+
+class Dovecot:
+    """A running instance. Any user name and password are accepted."""
+
+    def __init__(self, directory: Path, port: int) -> None:
+        self._directory, self.port = directory, port
+
+    def remove_user(self, name: str) -> None:
+        """Delete the mail of a user, so that a long run does not fill the disk."""
+        shutil.rmtree(self._directory / "mail" / name, ignore_errors=True)
+
+
+@asynccontextmanager
+async def dovecot() -> AsyncIterator[Dovecot]:
+    """Run Dovecot in a temporary directory that its unprivileged processes can enter."""
+    with tempfile.TemporaryDirectory(prefix="dovecot-", ignore_cleanup_errors=True) as name:
+        directory = Path(name)
+        await asyncio.to_thread(directory.chmod, 0o711)
+        own(make_folder(directory / "mail"), "mail")
+        [port] = choose(1)
+        config = directory / "dovecot.conf"
+        config.write_text(_CONFIG.format(directory=directory, port=port), "utf-8")
+        daemon = Daemon(["dovecot", "-F", "-c", str(config)], directory / "log")
+        daemon.start()
+
+        async def is_listening() -> bool:
+            _, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.close()
+            return True
+
+        try:
+            await ready([daemon], is_listening)
+            yield Dovecot(directory, port)
+        finally:
+            await daemon.stop()

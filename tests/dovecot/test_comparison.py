@@ -1,0 +1,22 @@
+"""A short comparison with Dovecot. tests/dovecot/run.py runs a long one."""
+
+from pathlib import Path
+
+import pytest
+from tests.dovecot.comparison import both_servers
+from tests.dovecot.server import unavailable_reason
+
+import fuzzing
+
+SESSIONS = 4
+
+
+@pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason())
+@pytest.mark.timeout(180)
+async def test_responses_match_those_of_dovecot(tmp_path: Path) -> None:
+    """Random commands get the same responses from both servers, apart from listed differences."""
+    async with both_servers(tmp_path) as comparison:
+        for offset in range(SESSIONS):
+            await comparison.run_session(fuzzing.seed() + offset)
+    assert not comparison.report.faults, "\n".join(comparison.report.faults)
+    assert comparison.report.checks > 500 * SESSIONS
