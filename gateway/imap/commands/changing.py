@@ -31,6 +31,8 @@ async def _store(connection: Connection, command: c.Store) -> str:
     modified: uids.Ranges = []
     by_uid = command.numbers.by_uid
     ranges = selected.find(command.numbers)
+    if ranges and command.mode != "-":
+        await connection.spellings.register(command.flags)
     single_batch = uids.count(ranges) <= limits.MESSAGES_PER_COMMAND_MAX
     for uid_set in selected.write_batches(ranges):
         reply = await _modify(connection, command, uid_set, known)
@@ -79,8 +81,10 @@ async def _send_flags(
 ) -> None:
     selected = connection.mailbox()
     async for change in paced(reply.changed):
-        selected.told[change.uid] = change.modseq
         selected.meet(flags.told(change.keywords))
+    await connection.announce_keywords()
+    async for change in paced(reply.changed):
+        selected.told[change.uid] = change.modseq
         number = selected.map.number(change.uid)
         if not silent:
             told = selected.flags_of(change.uid, change.keywords, change.deleted)

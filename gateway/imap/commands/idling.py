@@ -1,4 +1,4 @@
-"""IDLE: news as they come (RFC 9051 section 6.3.13)."""
+"""IDLE: the server sends changes as they occur (RFC 9051 section 6.3.13)."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ _LINE_MAX_BYTES = 1000
 
 
 async def _idle(connection: Connection, _: c.Idle) -> str:
-    connection.out.line("+ Waiting")
+    connection.out.line("+ Idling")
     connection.changed.set()
-    said = await connection.telling_until(connection.reader.line(_LINE_MAX_BYTES), idling=True)
-    if said.strip().upper() != b"DONE":
+    line = await connection.send_updates_until(connection.reader.line(_LINE_MAX_BYTES), idling=True)
+    if line.strip().upper() != b"DONE":
         raise BadError("Expected DONE")
-    return "That was all"
+    return "IDLE completed"
 
 
 HANDLERS: dict[type, Handler] = {c.Idle: _idle}

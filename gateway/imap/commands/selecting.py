@@ -39,12 +39,13 @@ async def _select(connection: Connection, command: c.Select) -> str:
     )
     selected.meet(selected.keywords)
     selected.keywords |= selected.met_keywords
+    await connection.spellings.load(selected.keywords)
     connection.selected = selected
     out.untagged(f"{len(selected.map)} EXISTS")
     if "IMAP4REV2" in connection.enabled:
         out.untagged("LIST () ", f'"{SEPARATOR}" ', output.mailbox(command.mailbox, True))
     else:
-        # Where nobody was before, nothing is recent.
+        # No message is recent in a mailbox that no session has selected before.
         first = connection.recent.first(selected.key, selected.uid_next)
         connection.tell_recent([(first, selected.uid_next)])
         if number := selected.map.number(first_unseen):

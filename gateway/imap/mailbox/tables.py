@@ -39,7 +39,7 @@ async def read(
             table = Table(some, {name: [of[uid] for uid in some] for name, of in columns.items()})
         except KeyError:
             table = await _completed(mail, selected, some, names)
-        if "MODSEQ" in names:
+        if CHANGING.keys() & names:
             selected.note_modseq(selected.index.modseq)
         yield table
         if len(some) == most:

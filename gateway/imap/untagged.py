@@ -1,0 +1,217 @@
+"""The untagged responses that keep a client's view of its selected mailbox up to date."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Iterable
+from contextlib import suppress
+from typing import Protocol
+
+from mailraft.client import AsyncClient, MailraftError
+from mailraft.gateway.imap.errors import BadError, NoError
+from mailraft.gateway.imap.grammar.output import Output
+from mailraft.gateway.imap.mailbox import flags, uids
+from mailraft.gateway.imap.mailbox.recent import Recent
+from mailraft.gateway.imap.mailbox.selected import KEYWORDS_MAX, Selected
+from mailraft.gateway.imap.search.updates import Updates
+from mailraft.gateway.keywords import KeywordSpellings
+from mailraft.gateway.pacing import paced
+from mailraft.v1 import change_pb2
+
+
+class Notifier(Protocol):
+    """Sends the events that a client has requested with NOTIFY."""
+
+    async def send_events(self, idling: bool) -> None:
+        """Send the events that occurred since the last call."""
+
+    async def send_new_messages(self, arrived: uids.Ranges) -> None:
+        """Send the requested data of messages that arrived in the selected mailbox."""
+
+
+class MailboxSession:
+    """The part of a connection that concerns its selected mailbox."""
+
+    def __init__(self, mail: AsyncClient, out: Output, recent: Recent) -> None:
+        self.mail, self.out, self.recent = mail, out, recent
+        self.updates = Updates(mail, out)
+        self.spellings = KeywordSpellings(mail, "")
+        self.notifier: Notifier | None = None
+        self.selected: Selected | None = None
+        self.enabled: set[str] = set()
+        self._defer_fetch_responses = False
+
+    def _bind(self, account_id: str, incarnation: str) -> None:
+        """Restrict all later requests and cached state to one incarnation of an account."""
+        self.mail = self.mail.for_incarnation(account_id, incarnation)
+        self.recent = self.recent.for_incarnation(incarnation)
+        self.updates = Updates(self.mail, self.out)
+        self.spellings = KeywordSpellings(self.mail, account_id)
+
+    def mailbox(self) -> Selected:
+        """Return the selected mailbox. Raises BadError if there is none."""
+        if self.selected is None:
+            raise BadError("Select a mailbox first")
+        return self.selected
+
+    def writable(self) -> Selected:
+        """Return the selected mailbox. Raises NoError if it is read-only."""
+        selected = self.mailbox()
+        if selected.read_only:
+            raise NoError("Mailbox is read-only", "READ-ONLY")
+        return selected
+
+    def enable_condstore(self) -> None:
+        """Enable CONDSTORE, as each command that uses MODSEQs does (RFC 7162 section 3.1)."""
+        if "CONDSTORE" not in self.enabled:
+            self.enabled.add("CONDSTORE")
+            if self.selected is not None:
+                self.send_highest_modseq()
+
+    async def _run_fetch(self, fetch: Awaitable[str], by_uid: bool) -> str:
+        """Run a FETCH, and send unsolicited FETCH responses after the requested ones.
+
+        Some clients, such as getmail, take the first FETCH response for the one they requested.
+        """
+        self._defer_fetch_responses = True
+        try:
+            text = await fetch
+        finally:
+            self._defer_fetch_responses = False
+        selected = self.mailbox()
+        selected.drop_superseded_flags()
+        with suppress(MailraftError):  # The next command sends what is still pending.
+            if selected.pending_flags and selected.exposed_modseq > selected.modseq:
+                # The FETCH has sent newer flags, which the pending ones must not overwrite.
+                await self.tell_news(expunges=by_uid)
+            else:
+                await self._send_pending_fetch_responses()
+        return text
+
+    async def tell_news(self, expunges: bool, *, flag_changes: bool = True) -> None:
+        """Read the changes of the selected mailbox and send the untagged responses for them.
+
+        Expunges and flag changes that are not allowed now stay pending for a later call.
+        """
+        selected = self.mailbox()
+        news = await selected.news(self.mail)
+        await self.announce_keywords()
+        selected.gone = uids.added(selected.gone, news.vanished)
+        async for change in paced(news.changed):
+            selected.pending_flags[change.uid] = change
+        if expunges and selected.gone:
+            await self._send_expunges()
+        if not selected.gone:
+            selected.expunges_modseq = selected.modseq
+        if news.arrived:
+            selected.map.add(news.arrived)
+            self.out.untagged(f"{len(selected.map)} EXISTS")
+        self.tell_recent(news.arrived)
+        selected.pending_arrivals = uids.added(selected.pending_arrivals, news.arrived)
+        if not self._defer_fetch_responses:
+            await self._send_pending_fetch_responses(flag_changes)
+        await self.updates.tell_news(selected, news)
+
+    async def _send_pending_fetch_responses(self, flag_changes: bool = True) -> None:
+        selected = self.mailbox()
+        selected.drop_superseded_flags()
+        if flag_changes:
+            pending, selected.pending_flags = selected.pending_flags, {}
+            await self.send_flag_changes(pending.values())
+        if not selected.pending_flags:
+            selected.flags_modseq = selected.modseq
+        arrived, selected.pending_arrivals = selected.pending_arrivals, []
+        if arrived and self.notifier is not None:
+            await self.notifier.send_new_messages(uids.common(arrived, selected.map.ranges))
+
+    async def send_flag_changes(self, changes: Iterable[change_pb2.MailboxChange]) -> None:
+        """Send a FETCH response for each changed message that the client knows."""
+        selected = self.mailbox()
+        async for change in paced(changes):
+            if number := selected.map.number(change.uid):
+                names = selected.flags_of(change.uid, change.keywords, change.deleted)
+                self.tell_flags(number, change.uid, names, change.modseq)
+                await self.out.room()
+
+    async def _send_expunges(self) -> None:
+        selected = self.mailbox()
+        gone, selected.gone = selected.gone, []
+        self.updates.tell_vanished(selected, gone)
+        if "QRESYNC" in self.enabled:
+            self.out.untagged("VANISHED ", uids.written(gone))
+        else:
+            # In descending order, each response leaves the remaining sequence numbers valid.
+            descending = (uid for first, last in gone[::-1] for uid in range(last, first - 1, -1))
+            async for uid in paced(descending):
+                self.out.untagged(f"{selected.map.number(uid)} EXPUNGE")
+                await self.out.room()
+        selected.map.remove(gone)
+
+    def _correct_highest_modseq(self) -> None:
+        """Lower the client's HIGHESTMODSEQ if a response carried a MODSEQ above an unsent change.
+
+        The client would otherwise skip that change when it resynchronizes (RFC 7162 section 3.2).
+        """
+        selected = self.selected
+        if selected is not None and "CONDSTORE" in self.enabled:
+            selected.drop_superseded_flags()
+            if selected.exposed_modseq > selected.synchronized_modseq:
+                self.send_highest_modseq()
+
+    def send_highest_modseq(self) -> None:
+        """Send the MODSEQ up to which the client has received all changes."""
+        self.out.untagged(f"OK [HIGHESTMODSEQ {self.mailbox().synchronized_modseq}] Highest")
+
+    def tell_recent(self, arrived: uids.Ranges) -> None:
+        """Claim the new messages that no other session has seen, and send RECENT (IMAP4rev1)."""
+        selected = self.mailbox()
+        if "IMAP4REV2" in self.enabled:
+            return
+        if arrived:
+            first = self.recent.first(selected.key, arrived[0][0])
+            new = uids.common(arrived, [(first, selected.uid_next - 1)])
+            if not selected.read_only:
+                self.recent.claim(selected.key, selected.uid_next)
+            selected.recent = uids.joined([*selected.recent, *new])
+        known = uids.common(selected.recent, selected.map.ranges)
+        if arrived or known != selected.recent:
+            self.out.untagged(f"{uids.count(known)} RECENT")
+        selected.recent = known
+
+    def tell_flags(
+        self, number: int, uid: int, told: list[str], modseq: int, *, by_uid: bool = False
+    ) -> None:
+        """Send a FETCH response with the flags of a message. by_uid is set for a UID command."""
+        self.tell_keywords(told)
+        items = f"FLAGS ({' '.join(self.spellings.spell(told))})"
+        if by_uid or self.notifier or self.enabled & {"CONDSTORE", "IMAP4REV2"}:
+            items = f"UID {uid} {items}"
+        if "CONDSTORE" in self.enabled:
+            items += f" MODSEQ ({modseq})"
+            self.mailbox().note_modseq(modseq)
+        self.out.untagged(f"{number} FETCH ({items})")
+
+    async def announce_keywords(self) -> None:
+        """Announce the keywords that any session of this gateway has seen in the mailbox."""
+        keywords = self.mailbox().met_keywords
+        with suppress(MailraftError):  # A keyword also works in lower case.
+            await self.spellings.load(keywords)
+        self.tell_keywords(keywords)
+
+    def tell_keywords(self, told: Iterable[str]) -> None:
+        """Send FLAGS before the first use of a keyword (RFC 9051 section 7.3.5)."""
+        selected = self.mailbox()
+        new = flags.own(told) - selected.keywords
+        # Each announcement repeats all keywords, so without a limit the cost would be quadratic.
+        if new and len(selected.keywords) < KEYWORDS_MAX:
+            selected.meet(new)
+            selected.keywords |= new
+            self.tell_all_flags()
+
+    def tell_all_flags(self) -> None:
+        """Send FLAGS and PERMANENTFLAGS."""
+        selected = self.mailbox()
+        keywords = self.spellings.spell(sorted(selected.keywords))
+        known = " ".join([*flags.SYSTEM.values(), flags.DELETED, *keywords])
+        self.out.untagged(f"FLAGS ({known})")
+        permanent = "" if selected.read_only else f"{known} \\*"
+        self.out.untagged(f"OK [PERMANENTFLAGS ({permanent})] Flags permitted")
