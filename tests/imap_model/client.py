@@ -1,0 +1,229 @@
+"""A mail client that knows only what the server has sent, and caches it as RFC 7162 describes."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from tests.imap_model.model import Flags, Report
+
+from imap_gateway import PASSWORD
+from imap_talk import Talk
+
+_NUMBERED = re.compile(r"\* (\d+) (EXISTS|EXPUNGE|FETCH)\b(.*)", re.DOTALL)
+_NO_EXPUNGES = ("FETCH", "STORE", "SEARCH", "SORT")
+_NOTIFY = "NOTIFY SET (selected (MessageNew (UID FLAGS) MessageExpunge FlagChange))"
+
+
+def number_after(name: str, text: str) -> int:
+    """Return the number that follows a name in a response, or 0."""
+    found = re.search(rf"\b{name} \(?(\d+)", text)
+    return int(found[1]) if found else 0
+
+
+def flags_in(text: str) -> Flags | None:
+    r"""Return the flags of a FETCH response without \Recent, or None if it has none."""
+    found = re.search(r"\bFLAGS \(([^)]*)\)", text)
+    return frozenset(found[1].lower().split()) - {"\\recent"} if found else None
+
+
+def expand(sequence_set: str) -> list[int]:
+    """Return the numbers of a sequence set in their order."""
+    spans = [[int(end) for end in part.split(":")] for part in sequence_set.split(",")]
+    return [number for span in spans for number in range(min(span), max(span) + 1)]
+
+
+@dataclass
+class Entry:
+    """What the client knows of the message with one sequence number. UID 0 is unknown."""
+
+    uid: int = 0
+    flags: Flags | None = None
+
+
+@dataclass
+class Cache:
+    """What the client keeps of a mailbox between sessions."""
+
+    uid_validity: int
+    modseq: int
+    flags: dict[int, Flags] = field(default_factory=dict)
+
+
+class Client:
+    """extension is "", "CONDSTORE" or "QRESYNC"; push is "", "IDLE" or "NOTIFY"."""
+
+    def __init__(
+        self, name: str, extension: str, push: str, report: Report, log: list[str]
+    ) -> None:
+        self.name, self.extension, self.push = name, extension, push
+        self._report, self._log = report, log
+        self.talk: Talk | None = None
+        self.mailbox = ""
+        self.view: list[Entry] = []
+        self.idling = False
+        self.caches: dict[str, Cache] = {}
+        self.modseq = self._uid_validity = 0
+        self._fetched_modseq = 0  # The highest one since the last tagged response.
+
+    async def connect(self, port: int, account: str) -> None:
+        """Open a connection and log in."""
+        self.talk = Talk(*await asyncio.open_connection("127.0.0.1", port, limit=2**20))
+        await self.talk.line()
+        await self.ok(f"LOGIN {account} {PASSWORD}")
+        if self.extension:
+            await self.ok(f"ENABLE {self.extension}")
+
+    def disconnect(self) -> None:
+        """Drop the connection without LOGOUT."""
+        self._log.append(f"{self.name} disconnects")
+        self.leave_mailbox()
+        if self.talk is not None:
+            self.talk.writer.close()
+        self.talk, self.idling = None, False
+
+    def leave_mailbox(self) -> None:
+        """Cache the messages up to the first one that the client has not fetched yet."""
+        if self.mailbox:
+            cache = self.caches[self.mailbox] = Cache(self._uid_validity, self.modseq)
+            for entry in self.view:
+                if not entry.uid or entry.flags is None:
+                    break
+                cache.flags[entry.uid] = entry.flags
+        self.mailbox, self.view, self._fetched_modseq = "", [], 0
+
+    async def send(
+        self, command: str, *literals: bytes, first: Callable[[str], None] | None = None
+    ) -> list[str]:
+        """Run a command and apply its responses. `first` gets the tagged one before that."""
+        assert self.talk is not None
+        self._log.append(f"{self.name} C: {command:.200}")
+        lines = await self.talk(command, *literals)
+        if first is not None:
+            first(lines[-1])
+        for line in lines:
+            self._apply(line, expunges_allowed=not command.startswith(_NO_EXPUNGES))
+        self.modseq, self._fetched_modseq = max(self.modseq, self._fetched_modseq), 0
+        return lines
+
+    async def ok(
+        self, command: str, *literals: bytes, first: Callable[[str], None] | None = None
+    ) -> list[str]:
+        """Run a command that must succeed."""
+        lines = await self.send(command, *literals, first=first)
+        self._report.check(lines[-1].startswith("OK"), f"{self.name}: {command}: {lines[-1]}")
+        return lines
+
+    async def select(self, mailbox: str) -> None:
+        """Select a mailbox, and update the cache with the cheapest commands that are available."""
+        if self.push == "NOTIFY":
+            await self.ok("NOTIFY NONE")
+        self.leave_mailbox()
+        cache = self.caches.get(mailbox, Cache(0, 0))
+        known = f" 1:{max(cache.flags)}" if len(cache.flags) % 2 else ""
+        resync = self.extension == "QRESYNC" and cache.uid_validity
+        options = f" (QRESYNC ({cache.uid_validity} {cache.modseq}{known}))" if resync else ""
+        lines = await self.ok(f"SELECT {mailbox}{options}")
+        text = "\n".join(lines)
+        self._uid_validity = number_after("UIDVALIDITY", text)
+        count = int(re.findall(r"\* (\d+) EXISTS", text)[-1])
+        cached = dict(cache.flags) if cache.uid_validity == self._uid_validity else {}
+        if not self.extension:
+            cached = {}
+        elif cached:
+            self._report.check(self.modseq >= cache.modseq, "HIGHESTMODSEQ went back")
+            await self._resynchronize(cached, cache.modseq, lines)
+        self._report.check(len(cached) <= count, f"{self.name} has cached expunged messages")
+        self.view = [Entry(uid, flags) for uid, flags in cached.items()]
+        self.view += [Entry() for _ in range(count - len(cached))]
+        self.mailbox = mailbox
+        await self.fetch_unknown()
+        if self.push == "NOTIFY":
+            await self.ok(_NOTIFY)
+
+    async def _resynchronize(self, cached: dict[int, Flags], modseq: int, lines: list[str]) -> None:
+        if self.extension == "CONDSTORE":
+            lines = await self.ok(f"UID FETCH 1:* (FLAGS) (CHANGEDSINCE {modseq})")
+            found = next(it for it in await self.ok("UID SEARCH ALL") if it.startswith("* SEARCH"))
+            for uid in cached.keys() - set(map(int, found.split()[2:])):
+                del cached[uid]
+        for line in lines:
+            if line.startswith("* VANISHED (EARLIER) "):
+                for uid in expand(line.split()[-1]):
+                    cached.pop(uid, None)
+            elif (uid := number_after("UID", line)) in cached and " FETCH " in line:
+                cached[uid] = flags_in(line) or frozenset()
+
+    async def fetch_unknown(self) -> None:
+        """Fetch the messages that EXISTS has announced, and no others."""
+        unknown = [n for n, it in enumerate(self.view, 1) if not it.uid or it.flags is None]
+        if unknown:
+            await self.ok(f"FETCH {','.join(map(str, unknown))} (UID FLAGS)")
+
+    async def start_idle(self) -> None:
+        """Send IDLE and wait for the continuation request."""
+        assert self.talk is not None
+        self.talk.send("idle IDLE\r\n")
+        self.idling = True
+        while not (await self.receive()).startswith("+"):
+            pass
+
+    async def stop_idle(self) -> None:
+        """Send DONE and wait for the tagged response."""
+        assert self.talk is not None
+        self.talk.send("DONE\r\n")
+        self.idling = False
+        while not (await self.receive()).startswith("idle OK"):
+            pass
+        self.modseq, self._fetched_modseq = max(self.modseq, self._fetched_modseq), 0
+
+    async def receive(self) -> str:
+        """Wait for one response and apply it."""
+        assert self.talk is not None
+        line = await self.talk.line()
+        self._report.check(line, f"{self.name}: the connection ended without BYE")
+        self._apply(line, expunges_allowed=True)
+        return line
+
+    def _apply(self, line: str, *, expunges_allowed: bool) -> None:
+        self._log.append(f"{self.name} S: {line:.200}")
+        if "[HIGHESTMODSEQ " in line:
+            self.modseq, self._fetched_modseq = number_after("HIGHESTMODSEQ", line), 0
+        if not self.mailbox:
+            return
+        if line.startswith("* VANISHED ") and "(EARLIER)" not in line:
+            self._report.check(expunges_allowed and self.extension == "QRESYNC", f"illegal {line}")
+            self._apply_vanished(expand(line.rsplit(maxsplit=1)[-1]))
+        elif found := _NUMBERED.match(line):
+            number, kind = int(found[1]), found[2]
+            if kind == "EXISTS":
+                self._report.check(number >= len(self.view), f"{line} lowers the count")
+                self.view += [Entry() for _ in range(number - len(self.view))]
+                return
+            self._report.check(1 <= number <= len(self.view), f"{line}: no such sequence number")
+            if kind == "FETCH":
+                self._apply_fetch(self.view[number - 1], found[3])
+            else:
+                self._report.check(
+                    expunges_allowed and self.extension != "QRESYNC", f"illegal {line}"
+                )
+                del self.view[number - 1]
+
+    def _apply_fetch(self, entry: Entry, data: str) -> None:
+        if uid := number_after("UID", data):
+            self._report.check(entry.uid in (0, uid), f"UID {entry.uid} turned into {uid}")
+            entry.uid = uid
+        if (flags := flags_in(data)) is not None:
+            entry.flags = flags
+        self._fetched_modseq = max(self._fetched_modseq, number_after("MODSEQ", data))
+
+    def _apply_vanished(self, uids: list[int]) -> None:
+        for uid in uids:
+            # If the UID is unknown, it belongs to the last entry before the next higher UID.
+            end = next((n for n, it in enumerate(self.view) if it.uid > uid), len(self.view))
+            known = end and self.view[end - 1].uid in (0, uid)
+            at = next((n for n in range(end) if self.view[n].uid == uid), end - 1 if known else -1)
+            self._report.check(at >= 0, f"VANISHED {uid} is not in the mailbox")
+            del self.view[at]

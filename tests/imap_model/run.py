@@ -1,0 +1,86 @@
+"""Runs the IMAP model test: `python -m tests.imap_model.run --minutes 60 --seed 7`.
+
+A seed determines the operations. Steps in which clients race also depend on timing.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import secrets
+import sys
+import tempfile
+import time
+import traceback
+from pathlib import Path
+
+from tests.imap_model.model import Report
+from tests.imap_model.scenario import Scenario
+
+import imap_gateway
+from mailraft.client import AsyncClient
+from mailraft.gateway.imap import ImapSettings
+from mailraft.gateway.imap.settings import CACHE_BYTES
+
+STEPS = 500
+LOG_LINES = 60
+
+
+class _LoggedErrors(logging.Handler):
+    """Counts each error in the log as a fault."""
+
+    def __init__(self, report: Report, seed: int) -> None:
+        super().__init__(logging.ERROR)
+        self._report, self._seed = report, seed
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._report.faults.append(f"seed {self._seed}: logged {self.format(record)}")
+
+
+async def run_scenario(folder: Path, seed: int, steps: int, report: Report) -> None:
+    """Run one scenario on a new node, and add its checks and faults to the report."""
+    # Some seeds exceed one page of changes and one write batch, and some evict the indexes.
+    initial_messages = 1_200 if seed % 16 == 15 else 12
+    cache_bytes = 20_000 if seed % 4 == 2 else CACHE_BYTES
+    settings = ImapSettings(plain_login=True, default_mailboxes=False, cache_bytes=cache_bytes)
+    handler = _LoggedErrors(report, seed)
+    async with (
+        imap_gateway.one_node(folder) as node,
+        imap_gateway.gateway(node, settings) as first,
+        imap_gateway.gateway(node, ImapSettings(plain_login=True)) as second,
+        AsyncClient(node, insecure=True) as mail,
+    ):
+        scenario = Scenario(mail, (first, second), seed, report)
+        logging.getLogger().addHandler(handler)
+        try:
+            await scenario.run(steps, initial_messages)
+        except Exception:  # noqa: BLE001  # A timeout or an unparsable response is a fault too.
+            transcript = "\n".join(scenario.log[-LOG_LINES:])
+            report.faults.append(f"seed {seed}:\n{transcript}\n{traceback.format_exc(-3)}")
+        finally:
+            logging.getLogger().removeHandler(handler)
+
+
+def main() -> int:
+    """Run scenarios with consecutive seeds until the time is up."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--minutes", type=float, default=1.0, help="0 runs one scenario")
+    parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9))
+    parser.add_argument("--steps", type=int, default=STEPS, help="operations per scenario")
+    arguments = parser.parse_args()
+    report, seed = Report(), arguments.seed
+    end_s = time.monotonic() + 60 * arguments.minutes
+    while seed == arguments.seed or time.monotonic() < end_s:
+        reported = len(report.faults)
+        with tempfile.TemporaryDirectory(prefix="imap-model-") as folder:
+            asyncio.run(run_scenario(Path(folder), seed, arguments.steps, report))
+        totals = f"{report.steps} steps, {report.checks} checks, {len(report.faults)} faults"
+        lines = [*report.faults[reported:], f"seeds {arguments.seed} to {seed}: {totals}"]
+        print(*lines, sep="\n", flush=True)
+        seed += 1
+    return int(bool(report.faults))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

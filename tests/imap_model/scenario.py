@@ -1,0 +1,410 @@
+"""One seeded sequence of random operations on one account."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import re
+from collections.abc import Sequence
+
+from tests.imap_model.client import Client, expand, flags_in, number_after
+from tests.imap_model.model import DELETED, Flags, Mailbox, Membership, Message, Report, stored
+
+from mailraft.client import AsyncClient, Consistency, MailboxRole
+from mailraft.cluster.operate.rename import Renaming
+from mailraft.v1.common_pb2 import UidSet
+
+MAILBOXES = ("INBOX", "Work", "Lists")
+FLAGS = ("\\Seen", "\\Flagged", "\\Answered", "\\Deleted", "\\Deleted", "Todo", "todo", "$Junk")
+CLIENTS = (
+    ("", ""),
+    ("", "IDLE"),
+    ("CONDSTORE", ""),
+    ("QRESYNC", ""),
+    ("QRESYNC", ""),
+    ("QRESYNC", "IDLE"),
+    ("QRESYNC", "NOTIFY"),
+)
+
+
+class _NoProgress:
+    def advance(self, done: int) -> None:
+        """Ignore the progress of a rename."""
+
+
+async def _no_aliases() -> tuple[()]:
+    return ()
+
+
+class Scenario:
+    """Applies each operation to the server and to the model, and compares the clients' views."""
+
+    def __init__(self, mail: AsyncClient, ports: Sequence[int], seed: int, report: Report) -> None:
+        self._mail, self._ports, self._report = mail, ports, report
+        self._random = random.Random(seed)
+        self.log: list[str] = []
+        self._account, self._other_name = "alice", "alicia"
+        self._mailboxes: dict[str, Mailbox] = {}
+        self._subjects = 0
+        self._clients = [
+            Client(f"{number}:{extension or 'plain'}:{push}", extension, push, report, self.log)
+            for number, (extension, push) in enumerate(CLIENTS)
+        ]
+
+    async def run(self, steps: int, initial_messages: int) -> None:
+        """Raise FaultError at the first fault."""
+        operations = {
+            self._append: 10,
+            self._store: 20,
+            self._expunge: 8,
+            self._copy_or_move: 10,
+            self._fetch: 10,
+            self._search: 5,
+            self._synchronize: 10,
+            self._select: 3,
+            self._close: 1,
+            self._reconnect: 8,
+            self._deliver: 3,
+            self._add_label: 3,
+            self._race_stores: 3,
+            self._race_readers: 5,
+            self._audit: 2,
+            self._recreate_mailbox: 0.5,
+            self._recreate_account: 0.4,
+            self._rename_account: 0.4,
+        }
+        try:
+            await self._create_account()
+            first = await self._prepare(self._clients[0])
+            for done in range(0, initial_messages, 200):
+                await self._append(first, "INBOX", min(200, initial_messages - done))
+            for _ in range(steps):
+                client = await self._prepare(self._random.choice(self._clients))
+                [operation] = self._random.choices(list(operations), list(operations.values()))
+                await operation(client)
+                if client.push == "IDLE" and client.mailbox and self._random.random() < 0.8:
+                    await client.start_idle()
+                self._report.steps += 1
+                del self.log[:-200]
+            for client in self._clients:
+                await self._reconnect(await self._prepare(client))
+                await self._prepare(client)
+            await self._audit(first)
+        finally:
+            for client in self._clients:
+                client.disconnect()
+
+    async def _prepare(self, client: Client) -> Client:
+        """Bring the client into the selected state, and check what was pushed to it."""
+        if client.talk is None:
+            await client.connect(self._random.choice(self._ports), self._account)
+        if not client.mailbox:
+            await self._select(client)
+        elif client.idling or client.push == "NOTIFY":
+            while self._differences(client):
+                await client.receive()  # This times out if the server does not push a change.
+            if client.idling:
+                await client.stop_idle()
+        return client
+
+    def _differences(self, client: Client) -> list[str]:
+        expected = self._mailboxes[client.mailbox].flags()
+        if len(client.view) != len(expected):
+            return [f"{len(client.view)} messages instead of {len(expected)}"]
+        return [
+            f"{entry} instead of UID {uid} with {set(flags)}"
+            for entry, (uid, flags) in zip(client.view, expected.items(), strict=True)
+            if entry.uid not in (0, uid) or entry.flags not in (None, flags)
+        ]
+
+    def _check_view(self, client: Client) -> None:
+        self._report.equal(self._differences(client), [], f"the view of {client.name}")
+        self._report.check(all(entry.uid for entry in client.view), "a UID was not sent")
+
+    def _choose(self, client: Client) -> tuple[str, str, list[int]]:
+        """Choose messages. Return the command prefix, the sequence set and their UIDs."""
+        known = [(n, it.uid) for n, it in enumerate(client.view, 1) if it.uid]
+        count = len(known) if self._random.random() < 0.08 else self._random.randint(1, 3)
+        chosen = self._random.sample(known, min(count, len(known)))
+        uids = [uid for _, uid in chosen]
+        # With NOTIFY, sequence numbers can change while a command is on its way.
+        if not chosen or client.push == "NOTIFY" or self._random.random() < 0.5:
+            return "UID ", ",".join(map(str, uids)) or "4000000000", uids
+        return "", ",".join(str(number) for number, _ in chosen), uids
+
+    def _flags(self) -> tuple[str, Flags]:
+        text = " ".join(self._random.sample(FLAGS, self._random.randint(0, 2)))
+        return text, frozenset(text.lower().split())
+
+    def _new_message(self, keywords: Flags) -> tuple[Message, bytes]:
+        self._subjects += 1
+        subject = f"subject-{self._subjects}"
+        return Message(subject, keywords), f"Subject: {subject}\r\n\r\ntext\r\n".encode()
+
+    async def _select(self, client: Client) -> None:
+        await client.select(self._random.choices(MAILBOXES, (6, 2, 1))[0])
+        self._check_view(client)
+
+    async def _synchronize(self, client: Client) -> None:
+        await client.ok("NOOP")
+        await client.fetch_unknown()
+        self._check_view(client)
+
+    async def _reconnect(self, client: Client) -> None:
+        client.disconnect()
+
+    async def _append(self, client: Client, name: str = "", count: int = 0) -> None:
+        name = name or self._random.choice((client.mailbox, *MAILBOXES))
+        arguments, literals, expected = [], [], []
+        for _ in range(count or self._random.randint(1, 3)):
+            text, flags = self._flags()
+            message, raw = self._new_message(flags - {DELETED})
+            arguments.append(f"({text}) {{}}")
+            literals.append(raw)
+            expected.append(self._mailboxes[name].add(message, DELETED in flags))
+        lines = await client.ok(f"APPEND {name} {' '.join(arguments)}", *literals)
+        self._report.equal(expand(lines[-1].split("]")[0].split()[-1]), expected, "APPENDUID")
+
+    async def _deliver(self, _: Client) -> None:
+        message, raw = self._new_message(frozenset())
+        self.log.append(f"{message.subject} is delivered")
+        await self._mail.deliver(raw, [self._account])
+        self._mailboxes["INBOX"].add(message)
+
+    async def _add_label(self, client: Client) -> None:
+        """Put a message into a second mailbox through the API, as an import of labels does."""
+        source, name = self._mailboxes[client.mailbox], self._random.choice(MAILBOXES)
+        if not source.messages:
+            return
+        uid = self._random.choice(list(source.messages))
+        if self._mailboxes[name].holds(source.messages[uid].message):
+            return
+        self.log.append(f"UID {uid} of {client.mailbox} is linked into {name}")
+        found = await self._mail.list_mailboxes(self._account, consistency=Consistency.LINEARIZABLE)
+        by_name = {"INBOX" if int(it.role) == MailboxRole.INBOX else it.name: it for it in found}
+        origin = by_name[client.mailbox]
+        uid_set = UidSet(mailbox_id=origin.id, uid_validity=origin.uid_validity, ranges=[uid, uid])
+        await self._mail.copy_messages(self._account, uid_set, by_name[name].id)
+        self._mailboxes[name].add(source.messages[uid].message)
+
+    async def _store(self, client: Client, keyword: str = "") -> None:
+        mailbox = self._mailboxes[client.mailbox]
+        prefix, numbers, uids = self._choose(client)
+        text, flags = (keyword, frozenset([keyword])) if keyword else self._flags()
+        mode = self._random.choice(("+", "+", "-") if keyword else ("+", "+", "-", ""))
+        silent = client.push != "NOTIFY" and self._random.random() < 0.5
+        condition = ""
+        if client.extension and self._random.random() < 0.3:
+            condition = f"(UNCHANGEDSINCE {self._random.choice((client.modseq, 2**62))}) "
+        entries = {entry.uid: entry for entry in client.view}
+        uid_by_number = [0, *(entry.uid for entry in client.view)]
+
+        def apply(tagged: str) -> None:
+            modified = re.search(r"\[MODIFIED (\S+)\]", tagged)
+            failed = (
+                {n if prefix else uid_by_number[n] for n in expand(modified[1])}
+                if modified
+                else set()
+            )
+            self._report.check(not failed or (condition and str(2**62) not in condition), tagged)
+            for uid in mailbox.existing(set(uids) - failed):
+                mailbox.messages[uid].store(mode, flags)
+                if silent and (known := entries[uid].flags) is not None:
+                    entries[uid].flags = stored(known, mode, flags)
+
+        item = f"{mode}FLAGS{'.SILENT' * silent}"
+        await client.ok(f"{prefix}STORE {numbers} {condition}{item} ({text})", first=apply)
+
+    async def _expunge(self, client: Client) -> None:
+        mailbox = self._mailboxes[client.mailbox]
+        prefix, numbers, uids = self._choose(client)
+        if not prefix:  # EXPUNGE applies to the messages that the client knows.
+            await self._synchronize(client)
+            uids = list(mailbox.messages)
+        await client.ok(f"UID EXPUNGE {numbers}" if prefix else "EXPUNGE")
+        for uid in mailbox.existing(uids):
+            if mailbox.messages[uid].deleted:
+                del mailbox.messages[uid]
+        self._report.equal(self._differences(client), [], f"the view of {client.name}")
+
+    async def _close(self, client: Client) -> None:
+        await self._synchronize(client)
+        mailbox, command = (
+            self._mailboxes[client.mailbox],
+            self._random.choice(("CLOSE", "UNSELECT")),
+        )
+        await client.ok(command)
+        client.leave_mailbox()
+        if command == "CLOSE":
+            mailbox.messages = {uid: it for uid, it in mailbox.messages.items() if not it.deleted}
+
+    async def _copy_or_move(self, client: Client) -> None:
+        name, move = self._random.choice(MAILBOXES), self._random.random() < 0.6
+        source, target = self._mailboxes[client.mailbox], self._mailboxes[name]
+        move = move or len(target.messages) > 100
+        prefix, numbers, uids = self._choose(client)
+        existing = source.existing(uids)
+        lines = await client.send(f"{prefix}{'MOVE' if move else 'COPY'} {numbers} {name}")
+        if not (move or prefix) and len(existing) < len(uids):
+            self._report.check(lines[-1].startswith("NO [EXPUNGEISSUED]"), lines[-1])
+            target.uid_next += len(existing)  # The copies that were rolled back have used UIDs.
+            return
+        self._report.check(lines[-1].startswith("OK"), lines[-1])
+        expected = []
+        for uid in existing:
+            message = source.messages[uid].message
+            if not move or target.holds(message):
+                message = Message(message.subject, message.keywords)
+            expected.append((uid, target.add(message)))
+            if move:
+                del source.messages[uid]
+        code = re.search(r"\[COPYUID \d+ (\S+) (\S+)\]", "\n".join(lines))
+        pairs = list(zip(expand(code[1]), expand(code[2]), strict=True)) if code else []
+        self._report.equal(pairs, expected, "COPYUID")
+
+    async def _fetch(self, client: Client, *, racing: bool = False) -> None:
+        mailbox = self._mailboxes[client.mailbox]
+        prefix, numbers, uids = self._choose(client)
+        choices = ["FLAGS", "ENVELOPE", "FLAGS BODY.PEEK[]", *([] if racing else ["BODY[]"])]
+        items = self._random.choice(choices + ["MODSEQ", "FLAGS MODSEQ"] * bool(client.extension))
+        modifier = ""
+        if client.extension and items == "FLAGS" and self._random.random() < 0.5:
+            vanished = " VANISHED" * (client.extension == "QRESYNC" and bool(prefix))
+            modifier = f" (CHANGEDSINCE {self._random.choice((0, 1, client.modseq))}{vanished})"
+        lines = await client.ok(f"{prefix}FETCH {numbers} (UID {items}){modifier}")
+        if racing or modifier:
+            return
+        responses = [line for line in lines if re.match(r"\* \d+ FETCH", line)]
+        existing = mailbox.existing(uids)
+        if client.push != "NOTIFY":
+            first = [number_after("UID", line) for line in responses[: len(existing)]]
+            self._report.equal(first, existing, "the first FETCH responses")
+        for line in responses:
+            if subject := re.search(r"subject-\d+", line):
+                expected = mailbox.messages[number_after("UID", line)].message.subject
+                self._report.equal(subject[0], expected, "the subject")
+        for uid in existing if items == "BODY[]" else ():
+            mailbox.messages[uid].store("+", frozenset(["\\seen"]))
+
+    async def _search(self, client: Client, *, racing: bool = False) -> None:
+        keys = {"ALL": "", "SEEN": "\\seen", "DELETED": DELETED, "KEYWORD TODO": "todo"}
+        if client.extension:
+            keys["MODSEQ 1"] = ""
+        key = self._random.choice(list(keys))
+        lines = await client.ok(f"UID SEARCH {key}")
+        if not racing:
+            found = next(line for line in lines if line.startswith("* SEARCH")).split("(")[0]
+            flags = self._mailboxes[client.mailbox].flags()
+            expected = [uid for uid in flags if not keys[key] or keys[key] in flags[uid]]
+            self._report.equal([int(it) for it in found.split()[2:]], expected, f"SEARCH {key}")
+
+    def _active_clients(self) -> list[Client]:
+        return [client for client in self._clients if client.mailbox and not client.idling]
+
+    async def _race_stores(self, _: Client) -> None:
+        """Let all clients change flags at once. Each has its own keyword, so the order is free."""
+        async with asyncio.TaskGroup() as group:
+            for client in self._active_clients():
+                group.create_task(self._store(client, f"client{self._clients.index(client)}"))
+
+    async def _race_readers(self, writer: Client) -> None:
+        """Let the other clients read while one writes. Their views are checked later."""
+
+        async def read(client: Client) -> None:
+            for _ in range(3):
+                operation = self._random.choice((self._fetch, self._fetch, self._search))
+                await operation(client, racing=True)
+
+        async with asyncio.TaskGroup() as group:
+            for client in self._active_clients():
+                if client is not writer:
+                    group.create_task(read(client))
+            for _ in range(3):
+                await self._random.choice((self._store, self._copy_or_move, self._append))(writer)
+
+    async def _read_mailbox(self, port: int, name: str) -> dict[int, tuple[str, Flags | None]]:
+        """Return the subject and flags by UID, as a new client sees them."""
+        client = Client("auditor", "", "", self._report, self.log)
+        try:
+            await client.connect(port, self._account)
+            opened = await client.ok(f"EXAMINE {name}")
+            *lines, _ = await client.ok("FETCH 1:* (UID FLAGS ENVELOPE)")
+        finally:
+            client.disconnect()
+        lines = [line for line in lines if " FETCH " in line]
+        self._report.check(f"* {len(lines)} EXISTS" in opened, "EXISTS differs from FETCH 1:*")
+        return {
+            number_after("UID", line): (re.findall(r"subject-\d+", line)[0], flags_in(line))
+            for line in lines
+        }
+
+    async def _audit(self, _: Client) -> None:
+        for port in self._ports:
+            for name, mailbox in self._mailboxes.items():
+                expected = {
+                    uid: (it.message.subject, it.flags) for uid, it in mailbox.messages.items()
+                }
+                self._report.equal(await self._read_mailbox(port, name), expected, name)
+
+    async def _recreate_mailbox(self, client: Client) -> None:
+        name = self._random.choice([it for it in MAILBOXES[1:] if it != client.mailbox])
+        await client.ok(f"DELETE {name}")
+        await client.ok(f"CREATE {name}")
+        self._mailboxes[name] = Mailbox()
+        for other in self._clients:
+            if other.mailbox == name:
+                assert other.talk is not None
+                if not other.idling and other.push != "NOTIFY":
+                    other.talk.send("last NOOP\r\n")
+                await self._expect_bye(other)
+
+    async def _expect_bye(self, client: Client) -> None:
+        while not (await client.receive()).startswith("* BYE"):
+            pass
+        client.disconnect()
+
+    async def _create_account(self) -> None:
+        await self._mail.create_account(self._account)
+        for name in MAILBOXES[1:]:
+            await self._mail.create_mailbox(self._account, name)
+        self._mailboxes = {name: Mailbox() for name in MAILBOXES}
+
+    async def _expect_all_closed(self) -> None:
+        """The clients keep their caches, which only a new UIDVALIDITY can invalidate."""
+        for client in self._clients:
+            if client.talk is not None:
+                await self._expect_bye(client)
+
+    async def _recreate_account(self, _: Client) -> None:
+        self.log.append("the account is deleted and created again")
+        await self._mail.delete_account(self._account, force=True)
+        await self._create_account()
+        await self._expect_all_closed()
+
+    async def _rename_account(self, _: Client) -> None:
+        self.log.append("the account is renamed")
+        mail = self._mail
+        await Renaming(
+            mail, self._account, self._other_name, _NoProgress(), mail, _no_aliases
+        ).run()
+        self._account, self._other_name = self._other_name, self._account
+        await self._expect_all_closed()
+        for name, mailbox in self._mailboxes.items():
+            # A rename may assign new UIDs, but it keeps each message with its flags.
+            found = await self._read_mailbox(self._ports[0], name)
+            remaining: dict[tuple[str, Flags | None], list[Membership]] = {}
+            for each in mailbox.messages.values():
+                remaining.setdefault((each.message.subject, each.flags), []).append(each)
+            self._report.equal(len(found), len(mailbox.messages), f"the size of {name}")
+            mailbox.messages = {}
+            for uid, content in found.items():
+                self._report.check(remaining.get(content), f"{content} is new in {name}")
+                mailbox.messages[uid] = remaining[content].pop(0)
+            mailbox.uid_next = await self._uid_next(name)
+
+    async def _uid_next(self, name: str) -> int:
+        client = self._clients[0]
+        await client.connect(self._ports[0], self._account)
+        lines = await client.ok(f"STATUS {name} (UIDNEXT)")
+        client.disconnect()
+        return number_after("UIDNEXT", lines[0])
