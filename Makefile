@@ -21,7 +21,8 @@ PROTO_ROOMS := v1 internal
 
 # Folders that hold Python, as far as they exist. Tests of `make test` take < 10 minutes on 2 cores.
 PYTHON_FOLDERS := $(wildcard proto wire node router client gateway cluster examples tests bench tools setup.py)
-IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim tests/disasters tests/security)
+IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim tests/disasters tests/security \
+	tests/golden tests/imap_model)
 # `make cluster` has the long ones of real processes.
 LONG_CLUSTER_TESTS := $(foreach subject,backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
 	tests/cluster/test_$(subject).py)
@@ -110,8 +111,8 @@ BENCH_OPTIONS = $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(ROWS)
 bench: $(VENV) ## run a measurement: NAME=which (without: a list), QUICK=1 to see that it works
 	@$(BIN)/python -m bench $(NAME) $(BENCH_OPTIONS)
 
-.PHONY: bulk compare failover imap imap-idle imap-million import large load mailbox-size micro placement profile rehearse scale tradeoffs written
-bulk compare failover imap imap-idle imap-million import large load mailbox-size micro placement profile rehearse scale tradeoffs written:
+.PHONY: bulk compare failover imap imap-growth imap-idle imap-large imap-million import large load mailbox-size micro placement profile rehearse scale tradeoffs written
+bulk compare failover imap imap-growth imap-idle imap-large imap-million import large load mailbox-size micro placement profile rehearse scale tradeoffs written:
 	@$(MAKE) bench NAME=$@
 
 .PHONY: bench-check
@@ -132,6 +133,19 @@ alerts: $(VENV) ## a real Prometheus scrapes a cluster with faults: do the right
 .PHONY: mail-programs
 mail-programs: $(VENV) ## mbsync, offlineimap, neomutt, curl and imapclient at a gateway; two gateways at once
 	@$(BIN)/python -m pytest tests/mail_programs -v -rs
+
+# These need root, and Debian's postfix and dovecot-imapd. They start private instances of both.
+.PHONY: interop
+interop: $(VENV) ## test a gateway behind Postfix, and compare its responses with Dovecot's (as root)
+	@$(BIN)/python -m pytest tests/postfix tests/dovecot
+
+.PHONY: imap-model
+imap-model: $(VENV) ## check random IMAP clients on two gateways against a model: MINUTES=60, SEED
+	@$(BIN)/python -m tests.imap_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: imap-dovecot
+imap-dovecot: $(VENV) ## send random commands to a gateway and to Dovecot (as root): MINUTES=60, SEED
+	@$(BIN)/python -m tests.dovecot.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: imaptest
 imaptest: $(VENV) ## run the scripted tests of Dovecot's imaptest: IMAPTEST=path to your binary

@@ -1,0 +1,122 @@
+"""Debian's Roundcube, with its default settings, on an account that nobody has prepared."""
+
+import asyncio
+import http.cookiejar
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import time
+import urllib.parse
+import urllib.request
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from tests.mail_programs.plain_gateway import plain_gateway
+
+from mailraft.client import Consistency
+
+WEB_ROOT = Path("/var/lib/roundcube/public_html")
+DEFAULTS = Path("/etc/roundcube/defaults.inc.php")
+MESSAGE = (
+    "From: bob@example.org\r\nSubject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\n"
+    "Content-Type: text/plain; charset=utf-8\r\n\r\nBis später\r\n"
+).encode()
+CONFIGURATION = """<?php
+$config = [];
+$config['db_dsnw'] = 'sqlite:///{folder}/roundcube.db?mode=0600';
+$config['imap_host'] = '127.0.0.1:{imap_port}';
+$config['des_key'] = 'only-used-in-this-test-0';
+$config['log_dir'] = $config['temp_dir'] = '{folder}';
+$config['plugins'] = [];
+$config['enable_spellcheck'] = false;
+"""
+
+
+@contextmanager
+def roundcube(folder, imap_port):
+    """Serve Roundcube on loopback, and yield its port."""
+    folder.mkdir()
+    shutil.copy(DEFAULTS, folder)
+    (folder / "config.inc.php").write_text(CONFIGURATION.format(folder=folder, imap_port=imap_port))
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    command = ["php", "-S", f"127.0.0.1:{port}", "-t", WEB_ROOT]
+    environment = {**os.environ, "ROUNDCUBE_CONFIG_DIR": str(folder)}
+    with subprocess.Popen(command, env=environment, stderr=subprocess.DEVNULL) as server:
+        try:
+            for _ in range(300):
+                with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
+                    break
+                time.sleep(0.1)
+            yield port
+        finally:
+            server.terminate()
+
+
+class Browser:
+    """Sends the requests that Roundcube's pages send."""
+
+    def __init__(self, port):
+        self._port, self._token = port, ""
+        cookies = urllib.request.HTTPCookieProcessor(http.cookiejar.CookieJar())
+        self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), cookies)
+
+    def request(self, query, **form):
+        body = urllib.parse.urlencode({"_token": self._token, **form}).encode() if form else None
+        with self._opener.open(f"http://127.0.0.1:{self._port}/?{query}", body, 60) as response:
+            page = response.read().decode()
+        if token := re.search(r'"request_token":"(\w+)"', page):
+            self._token = token[1]
+        return page
+
+    def list_messages(self, mailbox):
+        page = self.request(f"_task=mail&_action=list&_remote=1&_mbox={mailbox}")
+        return json.loads(page)["exec"]
+
+
+def use_webmail(folder, imap_port):
+    """Log in, read the message, flag it, move it to the trash, and save a draft."""
+    with roundcube(folder, imap_port) as port:
+        browser = Browser(port)
+        browser.request("_task=login")
+        page = browser.request("_task=login", _action="login", _user="alice", _pass="secret")
+        for role, name in (("drafts", "Drafts"), ("trash", "Trash"), ("junk", "Junk")):
+            assert f'"{role}_mailbox":"{name}"' in page
+        assert "_mbox=Sent" in page
+        assert "Grüße" in browser.list_messages("INBOX")
+        assert "Bis später" in browser.request("_task=mail&_action=show&_uid=1&_mbox=INBOX")
+        action = "_task=mail&_remote=1&_action="
+        browser.request(f"{action}mark", _uid="1", _mbox="INBOX", _flag="flagged")
+        browser.request(f"{action}move", _uid="1", _mbox="INBOX", _target_mbox="Trash")
+        assert "Grüße" in browser.list_messages("Trash")
+        page = browser.request("_task=mail&_action=compose")
+        browser.request(
+            "_task=mail&_action=send",
+            _id=re.search(r'"compose_id":"(\w+)"', page)[1],
+            _draft="1",
+            _from="alice@example.org",
+            _to="bob@example.org",
+            _subject="Unfinished",
+            _message="Text",
+        )
+        assert "Unfinished" in browser.list_messages("Drafts")
+
+
+@pytest.mark.skipif(
+    not (shutil.which("php") and WEB_ROOT.is_dir()),
+    reason="Roundcube is not installed (roundcube-core, roundcube-sqlite3, php-cli)",
+)
+@pytest.mark.timeout(300)
+async def test_roundcube_works_on_a_new_account(tmp_path):
+    """It finds the special-use mailboxes, and its changes reach the store."""
+    async with plain_gateway(tmp_path) as (client, port):
+        await client.deliver(MESSAGE, ["alice"])
+        await asyncio.to_thread(use_webmail, tmp_path / "roundcube", port)
+        trash = await client.find_mailbox("alice", "Trash", consistency=Consistency.LINEARIZABLE)
+        [deleted] = (await client.list_messages("alice", trash.id)).messages
+        assert list(deleted.keywords) == ["$flagged", "$seen"]
+        assert not (await client.list_messages("alice", "INBOX")).messages
