@@ -2,40 +2,40 @@
 
 from __future__ import annotations
 
+import logging
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
 
-from mailraft.client import errors
+from mailraft.client import AsyncClient, errors
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import FetchItem
-from mailraft.gateway.imap.grammar.output import NIL
 from mailraft.gateway.imap.mailbox import flags, tables, uids
-from mailraft.gateway.imap.mailbox.selected import Selected
 from mailraft.gateway.imap.message import values
-from mailraft.gateway.imap.message.binary import decoded
-from mailraft.gateway.imap.message.content import (
-    AT_ONCE,
-    WHOLE_BYTES,
-    Content,
-    chosen_fields,
-    find_part,
-    of_each,
-)
+from mailraft.gateway.imap.message.content import AT_ONCE, WHOLE_BYTES, of_each
+from mailraft.gateway.imap.message.decoded import CheckpointCache
+from mailraft.gateway.imap.message.sections import HELD_MAX_BYTES, ContentItems, Value
 from mailraft.gateway.imap.once import once
-from mailraft.v1 import message_pb2
+from mailraft.v1 import change_pb2, message_pb2
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
 
-_AT_ONCE_BYTES = 4 * 1024 * 1024
+log = logging.getLogger(__name__)
+
+_BATCH_BYTES = 4 * 1024 * 1024
+_ROWS_PER_WRITE = 100
+# There is one cache for each gateway, since a client may download a part over many connections.
+_CHECKPOINT_CACHES = WeakKeyDictionary[AsyncClient, CheckpointCache]()
 
 
 async def _fetch(connection: Connection, command: c.Fetch) -> str:
     selected = connection.mailbox()
     if command.vanished and "QRESYNC" not in connection.enabled:
-        raise BadError("ENABLE QRESYNC first")
+        raise BadError("VANISHED requires ENABLE QRESYNC")
     await connection.tell_news(expunges=command.numbers.by_uid)
     items = list(command.items)
     if any(each.name == "MODSEQ" for each in items) or command.changed_since is not None:
@@ -43,8 +43,8 @@ async def _fetch(connection: Connection, command: c.Fetch) -> str:
         items += [FetchItem("MODSEQ", "MODSEQ")]
     if command.numbers.by_uid:
         items = [FetchItem("UID", "UID"), *items]
-    items = list({each.label: each for each in items}.values())
     seen = any(not each.peek for each in items) and not selected.read_only
+    items = list({(each.label, each.count): each for each in items}.values())
     ranges = selected.find(command.numbers)
     if command.changed_since is not None:
         gone, changes = await selected.changes_since(
@@ -56,42 +56,51 @@ async def _fetch(connection: Connection, command: c.Fetch) -> str:
         if command.vanished and gone:
             connection.out.untagged("VANISHED (EARLIER) ", uids.written(gone))
     if await tell_messages(connection, ranges, items, seen) < uids.count(ranges):
-        return "[EXPUNGEISSUED] Some are no more"
+        return "[EXPUNGEISSUED] Some of the requested messages no longer exist"
     return "Fetched"
 
 
 async def tell_messages(
     connection: Connection, ranges: uids.Ranges, items: Sequence[FetchItem], seen: bool
 ) -> int:
-    """How many of them were there. seen: they get that flag."""
-    selected, told = connection.mailbox(), 0
+    """Send a FETCH response for each message that still exists, and return their number.
+
+    If `seen` is true, each message gets the Seen flag after it has been sent.
+    """
+    selected, count = connection.mailbox(), 0
+    if "IMAP4REV2" in connection.enabled:
+        items = [replace(each, name=values.REV2_NAMES.get(each.name, each.name)) for each in items]
     names = [each.name for each in items]
     sections = [each.section for each in items if each.section is not None]
     if not sections:
         async for table in tables.read(connection.mail, selected, ranges, set(names) - {"UID"}):
-            _tell_table(connection, table, names)
-            await connection.out.room()
-            told += len(table.uids)
-        return told
+            await _send_table(connection, table, items)
+            count += len(table.uids)
+        return count
     header = any(not each.path and each.text.startswith("HEADER") for each in sections)
     view = values.view_for(names, header=header)
-    items = sorted(items, key=lambda each: each.section is not None)  # literals last
-    async for messages in selected.pages(connection.mail, ranges, view):
-        changed = await _mark_seen(connection, messages) if seen else set()
-        await _tell(connection, messages, items, changed)
-        told += len(messages)
-    return told
+    sender = _Sender(connection, items, seen)
+    async for page in selected.pages(connection.mail, ranges, view):
+        for batch in sender.batches(page):
+            count += await sender.send(batch)
+    return count
 
 
-def _tell_table(connection: Connection, table: tables.Table, names: Sequence[str]) -> None:
+async def _send_table(
+    connection: Connection, table: tables.Table, items: Sequence[FetchItem]
+) -> None:
     columns: dict[str, Sequence[bytes | int]] = {"UID": table.uids, **table.columns}
     if "FLAGS" in columns:
         columns["FLAGS"] = _flags(connection, table.uids, table.columns["FLAGS"])
-    items = " ".join("UID %d" if name == "UID" else f"{name} %b" for name in names)
-    line = f"* %d FETCH ({items})\r\n".encode()
+    formats = " ".join("UID %d" if each.name == "UID" else f"{each.label} %b" for each in items)
+    line = f"* %d FETCH ({formats})\r\n".encode()
     numbers = connection.mailbox().map.each_number(table.uids)
-    rows = zip(numbers, *(columns[name] for name in names), strict=True)
-    connection.out.raw(b"".join([line % row for row in rows]))
+    rows = list(zip(numbers, *(columns[each.name] for each in items), strict=True))
+    # The sender of a message controls the size of its envelope and structure.
+    step = 1 if values.OF_CONTENT.keys() & columns.keys() - {values.SIZE} else _ROWS_PER_WRITE
+    for at in range(0, len(rows), step):
+        connection.out.raw(b"".join([line % row for row in rows[at : at + step]]))
+        await connection.out.drain()
 
 
 def _flags(connection: Connection, rising: list[int], listed: list[bytes]) -> list[bytes]:
@@ -106,162 +115,153 @@ def _flags(connection: Connection, rising: list[int], listed: list[bytes]) -> li
     return listed
 
 
-async def _mark_seen(connection: Connection, messages: Sequence[message_pb2.Message]) -> set[int]:
-    """Who reads a body has seen the message. The UIDs whose flags changed by that."""
-    selected = connection.mailbox()
-    unseen = {
-        selected.membership(each).uid: each for each in messages if flags.SEEN not in each.keywords
-    }
-    for uid_set in selected.uid_sets(uids.of(unseen)):
-        reply = await once(
-            connection.mail.modify_keywords, connection.account, uid_set, add=[flags.SEEN]
-        )
-        for change in reply.changed:
-            message = unseen[change.uid]
-            membership = selected.membership(message)
-            membership.modseq, membership.deleted = change.modseq, change.deleted
-            message.ClearField("keywords")
-            message.keywords.extend(change.keywords)
-            selected.told[change.uid] = change.modseq
-    return set(unseen)
+class _Sender:
+    """Sends the responses of a FETCH that includes sections of messages.
 
+    The Seen flag is stored only after a message has been written to the socket. Without CONDSTORE,
+    the response already shows the flag, and one write stores it for a whole batch. With CONDSTORE,
+    the response must contain the new MODSEQ, so it ends with the result of a write of its own.
+    """
 
-async def _tell(
-    connection: Connection,
-    messages: Sequence[message_pb2.Message],
-    items: Sequence[FetchItem],
-    changed: set[int],
-) -> None:
-    selected, out = connection.mailbox(), connection.out
-    names = [each.name for each in items if each.name in values.OF_RECORD]
-    # What is decoded is held whole.
-    held_bytes = WHOLE_BYTES
-    if any(each.name.startswith("BINARY") for each in items):
-        held_bytes = connection.settings.message_max_bytes
-    at = 0
-    while at < len(messages):
+    def __init__(self, connection: Connection, items: Sequence[FetchItem], seen: bool) -> None:
+        self._connection, self._out, self._seen = connection, connection.out, seen
+        self._selected = connection.mailbox()
+        self._record_names = [each.name for each in items if each.name in values.OF_RECORD]
+        others = [each for each in items if each.name not in values.OF_RECORD]
+        others.sort(key=lambda each: each.section is not None)  # literals last
+        cache = _CHECKPOINT_CACHES.setdefault(connection.shared.mail, CheckpointCache())
+        self._content_items = ContentItems(others, cache)
+        self._decodes = any(each.name.startswith("BINARY") for each in others)
+
+    def batches(self, page: Sequence[message_pb2.Message]) -> Iterator[list[message_pb2.Message]]:
+        """Divide messages into groups that are prepared concurrently in bounded memory."""
         batch: list[message_pb2.Message] = []
-        size = 0
-        while at < len(messages) and len(batch) < AT_ONCE and size < _AT_ONCE_BYTES:
-            batch.append(messages[at])
-            size += min(messages[at].size_bytes, held_bytes) * (len(items) - len(names))
-            at += 1
-        for content, ready in await of_each(
-            connection.mail, connection.account, batch, lambda each: _prepared(each, items)
-        ):
-            begun = _tell_record(connection, selected, content.message, names, changed)
-            await _tell_content(connection, content, items, ready, begun)
-            out.raw(b")\r\n")
-            await out.room()
+        total_bytes = 0
+        for message in page:
+            size = message.size_bytes
+            if not self._seen and not self._decodes:  # otherwise a large message delays the others
+                size = min(size, WHOLE_BYTES)
+            size += min(size * len(self._content_items.items), HELD_MAX_BYTES)
+            if batch and (len(batch) == AT_ONCE or total_bytes + size > _BATCH_BYTES):
+                yield batch
+                batch, total_bytes = [], 0
+            batch.append(message)
+            total_bytes += size
+        if batch:
+            yield batch
 
+    async def send(self, batch: Sequence[message_pb2.Message]) -> int:
+        """Send the messages that still exist, and return their number."""
+        connection = self._connection
+        prepared = await of_each(
+            connection.mail, connection.account, batch, self._content_items.prepare
+        )
+        announced = []
+        for content, content_values in prepared:
+            message = content.message
+            if not self._seen or flags.SEEN in message.keywords:
+                await self._begin(message, self._record_names, content_values)
+                self._out.raw(b")\r\n")
+            elif "CONDSTORE" in connection.enabled:
+                await self._send_with_modseq(message, content_values)
+            else:
+                names = list(dict.fromkeys([*self._record_names, "FLAGS"]))
+                await self._begin(_with_seen(message), names, content_values)
+                self._out.raw(b")\r\n")
+                announced.append(message)
+            await self._out.drain()
+        if announced:
+            await self._store_announced(announced)
+        return len(prepared)
 
-def _tell_record(
-    connection: Connection,
-    selected: Selected,
-    message: message_pb2.Message,
-    names: Sequence[str],
-    changed: set[int],
-) -> bool:
-    """Begins the answer for a message, with what its record has. Whether it has anything."""
-    membership = selected.membership(message)
-    if membership.uid in changed:
-        more = ["UID", "FLAGS", "MODSEQ"] if "CONDSTORE" in connection.enabled else ["FLAGS"]
-        names = list(dict.fromkeys([*names, *more]))
-    found = {name: values.OF_RECORD[name](message, membership) for name in names}
-    if "FLAGS" in found:
-        [found["FLAGS"]] = _flags(connection, [membership.uid], [found["FLAGS"]])
-    told = b" ".join([b"%b %b" % (name.encode(), value) for name, value in found.items()])
-    connection.out.raw(b"* %d FETCH (%b" % (selected.map.number(membership.uid), told))
-    return bool(told)
-
-
-async def _prepared(content: Content, items: Sequence[FetchItem]) -> dict[str, bytes]:
-    """Everything of a message but what is too large to be held."""
-    found: dict[str, bytes] = {}
-    for item in items:
-        if item.name.startswith("BINARY"):
-            found[item.label] = await _binary(content, item)
-        elif item.name in values.OF_CONTENT:
-            found[item.label] = await values.OF_CONTENT[item.name](content)
-        elif item.section is not None:
-            place = await content.place(item.section)
-            if place is None:
-                found[item.label] = NIL
-                continue
-            start, count = place
-            if item.section.text.startswith("HEADER.FIELDS"):
-                others = item.section.text.endswith("NOT")
-                header = await content.read(start, count)
-                data = chosen_fields(header, item.section.fields, others)
-                last = None if item.count is None else item.start + item.count
-                found[item.label] = _literal(data[item.start : last])
-            elif count <= WHOLE_BYTES:
-                start, count = _cut(item, start, count)
-                found[item.label] = _literal(await content.read(start, count))
-    return found
-
-
-async def _binary(content: Content, item: FetchItem) -> bytes:
-    """A part decoded; of the whole message, and of what is made of parts, the bytes as they are."""
-    assert item.section is not None, "binary is of a part"
-    place = await content.place(item.section)
-    if place is None:
-        return b"0" if item.name == "BINARY.SIZE[]" else NIL
-    path = item.section.path
-    part = find_part(await content.structure(), path) if path else None
-    if part is None or part.type == "multipart":
-        data = await content.read(*place)
-    elif part.encoding == "binary" and part.type not in ("text", "message"):
-        data = await content.as_stored(part)
-    else:
-        data = decoded(part.encoding, await content.read(*place))
-    if item.name == "BINARY.SIZE[]":
-        return b"%d" % len(data)
-    start, count = _cut(item, 0, len(data))
-    data = data[start : start + count]
-    return b"~" * (b"\0" in data) + _literal(data)
-
-
-def _cut(item: FetchItem, start: int, count: int) -> tuple[int, int]:
-    """The place of what is asked of a place."""
-    begin = min(item.start, count)
-    left = count - begin
-    return start + begin, left if item.count is None else min(left, item.count)
-
-
-def _literal(data: bytes) -> bytes:
-    return b"{%d}\r\n%b" % (len(data), data)
-
-
-async def _tell_content(
-    connection: Connection,
-    content: Content,
-    items: Sequence[FetchItem],
-    ready: dict[str, bytes],
-    begun: bool,
-) -> None:
-    out = connection.out
-    space = b" " if begun else b""
-    for item in items:
-        if item.name in values.OF_RECORD:
-            continue
-        out.raw(space + item.label.encode() + b" ")
-        space = b" "
-        if item.label in ready:
-            out.raw(ready[item.label])
-            continue
-        assert item.section is not None, "only bytes are large"
-        place = await content.place(item.section)
-        assert place is not None, "it was there just now"
-        start, count = _cut(item, *place)
-        out.raw(b"{%d}\r\n" % count)
+    async def _send_with_modseq(
+        self, message: message_pb2.Message, content_values: Sequence[Value]
+    ) -> None:
+        uid = self._selected.membership(message).uid
+        # New keywords are announced by responses of their own, so this must precede the line.
+        old_flags = self._format(message, ["FLAGS", "MODSEQ"])
+        new_flags = self._format(_with_seen(message), ["FLAGS"])
+        names = dict.fromkeys(["UID", *self._record_names])
+        leading = [name for name in names if name not in ("FLAGS", "MODSEQ")]
+        await self._begin(message, leading, content_values)
         try:
-            async for chunk in content.chunks(start, count):
-                out.raw(chunk)
-                await out.room()
-        except errors.MailraftError as error:
-            # The client waits for the rest of the literal: nothing else can be said.
-            raise ConnectionAbortedError from error
+            change = (await self._store_seen([uid])).get(uid)
+        except errors.MailraftError:
+            self._out.raw(b" %b)\r\n" % old_flags)
+            raise
+        if change is not None and self._is_expected(change, message):
+            self._out.raw(b" %b MODSEQ (%d))\r\n" % (new_flags, change.modseq))
+            self._selected.told[uid] = change.modseq
+        else:  # another client changed the flags meanwhile; an untagged update reports them
+            self._out.raw(b" %b)\r\n" % old_flags)
+
+    async def _store_announced(self, messages: Sequence[message_pb2.Message]) -> None:
+        """Store the Seen flag that the responses have shown, or take it back if that fails."""
+        by_uid = {self._selected.membership(each).uid: each for each in messages}
+        try:
+            changes = await self._store_seen(list(by_uid))
+        except errors.MailraftError:
+            for uid, message in by_uid.items():
+                items = self._format(message, ["UID", "FLAGS"])
+                self._out.untagged(b"%d FETCH (%b)" % (self._selected.map.number(uid), items))
+            raise
+        for uid, change in changes.items():
+            if self._is_expected(change, by_uid[uid]):
+                self._selected.told[uid] = change.modseq
+
+    async def _store_seen(self, sent: list[int]) -> dict[int, change_pb2.MailboxChange]:
+        await self._out.flush()
+        connection = self._connection
+        changes: dict[int, change_pb2.MailboxChange] = {}
+        for uid_set in self._selected.uid_sets(uids.of(sent)):
+            reply = await once(
+                connection.mail.modify_keywords, connection.account, uid_set, add=[flags.SEEN]
+            )
+            changes |= {each.uid: each for each in reply.changed}
+        return changes
+
+    def _is_expected(self, change: change_pb2.MailboxChange, before: message_pb2.Message) -> bool:
+        same_keywords = set(change.keywords) == {*before.keywords, flags.SEEN}
+        return same_keywords and change.deleted == self._selected.membership(before).deleted
+
+    def _format(self, message: message_pb2.Message, names: Sequence[str]) -> bytes:
+        """Format the items that come from the record of a message."""
+        membership = self._selected.membership(message)
+        found = {name: values.OF_RECORD[name](message, membership) for name in names}
+        if "FLAGS" in found:
+            [found["FLAGS"]] = _flags(self._connection, [membership.uid], [found["FLAGS"]])
+        return b" ".join([b"%b %b" % (name.encode(), value) for name, value in found.items()])
+
+    async def _begin(
+        self, message: message_pb2.Message, names: Sequence[str], content_values: Sequence[Value]
+    ) -> None:
+        """Write a response up to its closing parenthesis."""
+        out, record_items = self._out, self._format(message, names)
+        number = self._selected.map.number(self._selected.membership(message).uid)
+        out.raw(b"* %d FETCH (%b" % (number, record_items))
+        space = b" " if record_items else b""
+        for item, value in zip(self._content_items.items, content_values, strict=True):
+            out.raw(b"%b%b " % (space, item.label.encode()))
+            space = b" "
+            if isinstance(value, bytes):
+                out.raw(value)
+                continue
+            out.raw(value.prefix)
+            try:
+                async for chunk in value.chunks():
+                    out.raw(chunk)
+                    await out.drain()
+            except errors.MailraftError as error:
+                # The client waits for the rest of the literal, so no response can report this.
+                log.warning("closing a connection in the middle of a FETCH: %s", error.name)
+                raise ConnectionAbortedError from error
+
+
+def _with_seen(message: message_pb2.Message) -> message_pb2.Message:
+    changed = message_pb2.Message()
+    changed.CopyFrom(message)
+    changed.keywords[:] = sorted([*message.keywords, flags.SEEN])
+    return changed
 
 
 HANDLERS: dict[type, Handler] = {c.Fetch: _fetch}

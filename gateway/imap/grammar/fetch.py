@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar.scanner import Scanner
 
 PATH_MAX = 100
-ITEMS_MAX = 100  # each may hold a part in memory
+ITEMS_MAX = 100
+_ATOM = re.compile(r'[^\x00-\x20\x7f-\U0010ffff(){%*"\\\]]+')
 _MACROS = {
     "ALL": ("FLAGS", "INTERNALDATE", "RFC822.SIZE", "ENVELOPE"),
     "FAST": ("FLAGS", "INTERNALDATE", "RFC822.SIZE"),
@@ -57,7 +59,7 @@ def fetch_items(words: Scanner) -> tuple[FetchItem, ...]:
             return tuple(FetchItem(name, name) for name in names)
     found = words.one_or_listed(lambda: _item(words))
     if len(found) > ITEMS_MAX:
-        raise BadError(f"{ITEMS_MAX} items at once are enough")
+        raise BadError(f"Too many FETCH items; the limit is {ITEMS_MAX}", "LIMIT")
     return tuple(dict.fromkeys(found))
 
 
@@ -68,10 +70,12 @@ def _item(words: Scanner) -> FetchItem:
     name = words.atom()
     if name in _OLD:
         return _OLD[name]
-    if name == "PREVIEW" and words.skip(b" (LAZY)"):
-        return FetchItem(name, name)
+    if name == "PREVIEW" and words.skip(b" (LAZY"):
+        while words.skip(b" LAZY"):
+            pass
+        words.expect(b")")
     if name not in _PLAIN:
-        raise BadError(f"FETCH knows no {name}")
+        raise BadError(f"Unknown FETCH item {name}")
     return FetchItem(name, name)
 
 
@@ -80,7 +84,7 @@ def _bytes(words: Scanner, start: str) -> FetchItem:
     words.expect(b"]")
     kind = start.removesuffix(".PEEK")
     if kind != "BODY" and section.text:
-        raise BadError(f"{kind} takes the number of a part alone")
+        raise BadError(f"{kind} accepts only a part number as its section")
     label = f"{kind}[{_label(section)}]"
     begin, count = 0, None
     if kind != "BINARY.SIZE" and words.skip(b"<"):
@@ -88,7 +92,7 @@ def _bytes(words: Scanner, start: str) -> FetchItem:
         words.expect(b".")
         count = words.number(2**63 - 1)
         if not count:
-            raise BadError("A part of 0 bytes cannot be asked")
+            raise BadError("The length of a partial fetch must not be 0")
         words.expect(b">")
         label += f"<{begin}>"
     return FetchItem(f"{kind}[]", label, section, begin, count, start != kind or "SIZE" in kind)
@@ -101,7 +105,7 @@ def section_of(words: Scanner) -> Section:
         for text in _TEXTS:
             if words.skip(text.encode()):
                 if text == "MIME" and not path:
-                    raise BadError("MIME is of a part")
+                    raise BadError("The section MIME requires a part number")
                 fields: tuple[str, ...] = ()
                 if text.startswith("HEADER.FIELDS"):
                     words.space()
@@ -109,7 +113,7 @@ def section_of(words: Scanner) -> Section:
                 return Section(tuple(path), text, fields)
         path.append(words.number())
         if not path[-1] or len(path) > PATH_MAX:
-            raise BadError("There is no such part")
+            raise BadError("Invalid part number")
         if not words.skip(b"."):
             break
     return Section(tuple(path))
@@ -127,8 +131,8 @@ def _label(section: Section) -> str:
 
 def _field(name: str) -> str:
     """Names of fields are atoms, but for what nobody calls a field."""
-    if name and all("!" <= each <= "~" and each not in '(){%*"\\]' for each in name):
+    if _ATOM.fullmatch(name):
         return name
     if not name.isprintable() or not name.isascii():
-        raise BadError("That is no name of a header field")
+        raise BadError("Invalid header field name")
     return '"' + name.replace("\\", "\\\\").replace('"', '\\"') + '"'

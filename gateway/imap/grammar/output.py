@@ -3,23 +3,40 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import re
+import sys
+import termios
 import zlib
 from collections.abc import Iterable
+from contextlib import suppress
 
 from mailraft.gateway.imap.grammar import utf7
+from mailraft.gateway.pacing import Pacer
 
 _FLUSH_BYTES = 64 * 1024
+_WRITE_MAX_BYTES = 128 * 1024  # bounds the time for compression and encryption in one step
 _QUOTED_MAX_BYTES = 1000
 _QUOTABLE = re.compile(rb"[\x01-\x09\x0b\x0c\x0e-\x7f]*\Z")
+_LINE_BREAKERS = bytes.maketrans(b"\0\r\n", b"   ")
 NIL = b"NIL"
+
+
+def replace_nul(data: bytes) -> bytes:
+    """Replace NUL, which only a literal8 may contain, with 0x80 as Dovecot does."""
+    return data.replace(b"\0", b"\x80")
+
+
+def literal(data: bytes) -> bytes:
+    """Format bytes as a literal (RFC 9051 section 4.3)."""
+    return b"{%d}\r\n%b" % (len(data), replace_nul(data))
 
 
 def string(value: bytes) -> bytes:
     """In quotes, or as a literal where that cannot be."""
     if len(value) <= _QUOTED_MAX_BYTES and _QUOTABLE.match(value):
         return b'"' + value.replace(b"\\", b"\\\\").replace(b'"', b'\\"') + b'"'
-    return b"{%d}\r\n%b" % (len(value), value)
+    return literal(value)
 
 
 def nil_or(value: bytes) -> bytes:
@@ -35,6 +52,8 @@ def listed(items: Iterable[bytes]) -> bytes:
 def mailbox(name: str, utf8: bool) -> bytes:
     """A name of a mailbox. utf8: the client has enabled that."""
     if utf8:
+        if any(each in name for each in "\0\r\n"):
+            return literal(name.encode())
         return b'"' + name.replace("\\", "\\\\").replace('"', '\\"').encode() + b'"'
     return string(utf7.encode(name).encode("ascii"))
 
@@ -45,6 +64,7 @@ class Output:
     def __init__(self, stream: asyncio.StreamWriter, timeout_s: float) -> None:
         self._stream, self._timeout_s = stream, timeout_s
         self._buffer = bytearray()
+        self._pacer = Pacer()
         self._deflate: zlib._Compress | None = None
 
     @property
@@ -57,9 +77,12 @@ class Output:
         self._deflate = zlib.compressobj(level=1, wbits=-zlib.MAX_WBITS)
 
     def line(self, *parts: str | bytes) -> None:
-        """One answer with its line end."""
+        """Add one response. Text cannot end the line, so a literal must be passed as bytes."""
         for part in parts:
-            self._buffer += part if isinstance(part, bytes) else part.encode("utf-8")
+            if isinstance(part, str):
+                self._buffer += part.encode("utf-8", "replace").translate(_LINE_BREAKERS)
+            else:
+                self._buffer += part
         self._buffer += b"\r\n"
 
     def untagged(self, *parts: str | bytes) -> None:
@@ -70,19 +93,48 @@ class Output:
         """A piece of an answer."""
         self._buffer += data
 
-    async def room(self) -> None:
-        """To be awaited after each of many answers: sends them when there are enough."""
+    async def drain(self) -> None:
+        """Flush if the buffer is full, and let other connections run. Await it in long loops."""
         if len(self._buffer) >= _FLUSH_BYTES:
             await self.flush()
+        await self._pacer.checkpoint()
+
+    room = drain
 
     async def flush(self) -> None:
-        """Everything is on its way. Raises TimeoutError where the client takes nothing."""
-        if self._buffer:
-            data, self._buffer = bytes(self._buffer), bytearray()
+        """Send the buffer. Raises TimeoutError if the client reads nothing for the timeout."""
+        while self._buffer:
+            data = bytes(self._buffer[:_WRITE_MAX_BYTES])
+            del self._buffer[:_WRITE_MAX_BYTES]
             if self._deflate is not None:
                 data = self._deflate.compress(data) + self._deflate.flush(zlib.Z_SYNC_FLUSH)
             if self._stream.is_closing():  # uvloop would raise RuntimeError
                 raise ConnectionResetError
             self._stream.write(data)
-        async with asyncio.timeout(self._timeout_s):
-            await self._stream.drain()
+            await self._wait_until_writable()
+            if self._buffer:
+                await self._pacer.checkpoint()
+
+    async def _wait_until_writable(self) -> None:
+        # The kernel reports a socket as writable only after a large share of its buffer was sent,
+        # which can take a slow client longer than the timeout.
+        transport = self._stream.transport
+        queued = self._queued_bytes() if transport.get_write_buffer_size() else None
+        while True:
+            timeout = asyncio.timeout(self._timeout_s)
+            try:
+                async with timeout:
+                    return await self._stream.drain()
+            except TimeoutError:
+                before, queued = queued, self._queued_bytes()
+                if queued == before or not timeout.expired():
+                    raise
+
+    def _queued_bytes(self) -> tuple[int, int]:
+        """Return how many bytes wait for the client in the transport and in the kernel."""
+        in_kernel, socket = 0, self._stream.get_extra_info("socket")
+        if socket is not None:
+            with suppress(OSError, ValueError):  # the socket is closed, or this is not Linux
+                result = fcntl.ioctl(socket.fileno(), termios.TIOCOUTQ, bytes(4))
+                in_kernel = int.from_bytes(result, sys.byteorder)
+        return self._stream.transport.get_write_buffer_size(), in_kernel

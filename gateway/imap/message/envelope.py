@@ -4,20 +4,27 @@ from __future__ import annotations
 
 import functools
 import re
+from collections.abc import Awaitable, Callable, Generator
+from typing import TypeVar
 
-from mailraft.gateway.imap.grammar.output import NIL, listed, nil_or
+from mailraft.gateway.imap.grammar.output import NIL, listed, nil_or, string
+
+T = TypeVar("T")
+_Steps = Generator[None, None, T]  # a computation that yields where it can be interrupted
 
 ADDRESSES_MAX = 1000
-_KEPT_MAX_BYTES = 200
+ADDRESS_FIELD_MAX_BYTES = 128 * 1024
+_CACHED_MAX_BYTES = 200
+_TOKENS_PER_STEP = 500
 _FIELD = re.compile(
-    rb"\n(date|subject|from|sender|reply-to|to|cc|bcc|in-reply-to|message-id)"
-    rb"[ \t]*:(.*(?:\n[ \t].*)*)",
+    rb"\n(date|subject|from|sender|reply-to|to|cc|bcc|in-reply-to|message-id)[ \t]*+:",
     re.IGNORECASE,
 )
-_FOLD = re.compile(rb"\r?\n(?=[ \t])")
+_FIELD_END = re.compile(rb"\n[^ \t]")
+_SCAN_BYTES = 16 * 1024
 _WANTED = (b"from", b"sender", b"reply-to", b"to", b"cc", b"bcc")
 _TOKEN = re.compile(
-    rb'"((?:[^"\\]|\\.)*)"?|(\[[^\]]*\]?)|([,;:<>@()])|([^\s",;:<>@()\[]+)|(\s+)', re.DOTALL
+    rb'"((?:[^"\\]++|\\.)*+)"?|(\[[^\]]*\]?)|([,;:<>@()])|([^\s",;:<>@()\[]+)|(\s+)', re.DOTALL
 )
 
 Address = tuple[bytes, bytes, bytes, bytes]
@@ -25,20 +32,53 @@ Address = tuple[bytes, bytes, bytes, bytes]
 
 
 def envelope(header: bytes) -> bytes:
-    """As it is answered."""
-    fields: dict[bytes, bytes] = {}
-    for field in _FIELD.finditer(b"\n" + header):
-        value = _FOLD.sub(b"", field[2]).strip().replace(b"\0", b"")
-        fields.setdefault(field[1].lower(), value)
-    people = [_people(fields.get(name, b"")) for name in _WANTED]
-    sender = people[0]
-    for at in (1, 2):
+    """Return the ENVELOPE of a header without interruption."""
+    return _run(_envelope(header))
+
+
+async def paced_envelope(header: bytes, checkpoint: Callable[[], Awaitable[None]]) -> bytes:
+    """Return the ENVELOPE of a header of any size, and await `checkpoint` between the steps."""
+    steps = _envelope(header)
+    try:
+        while True:
+            await checkpoint()
+            next(steps)
+    except StopIteration as finished:
+        result: bytes = finished.value
+        return result
+
+
+def addresses(value: bytes) -> list[Address]:
+    """Parse an address list (RFC 5322 section 3.4) as far as it is readable."""
+    return _run(_addresses(value))
+
+
+def _run(steps: _Steps[T]) -> T:
+    try:
+        while True:
+            next(steps)
+    except StopIteration as finished:
+        result: T = finished.value
+        return result
+
+
+def _envelope(header: bytes) -> _Steps[bytes]:
+    fields = yield from _first_fields(b"\n" + header)
+    people = []
+    for name in _WANTED:
+        value = fields.get(name, b"")
+        if len(value) <= _CACHED_MAX_BYTES:
+            people.append(_cached_address_list(value))
+        else:
+            people.append(_address_list((yield from _addresses(value))))
+            yield
+    for at in (1, 2):  # Sender and Reply-To default to From
         if people[at] == NIL:
-            people[at] = sender
+            people[at] = people[0]
     return listed(
         [
             nil_or(fields.get(b"date", b"")),
-            nil_or(fields.get(b"subject", b"")),
+            string(fields[b"subject"]) if b"subject" in fields else NIL,
             *people,
             nil_or(fields.get(b"in-reply-to", b"")),
             nil_or(fields.get(b"message-id", b"")),
@@ -46,25 +86,46 @@ def envelope(header: bytes) -> bytes:
     )
 
 
-def _people(value: bytes) -> bytes:
-    return _written(value) if len(value) <= _KEPT_MAX_BYTES else _written.__wrapped__(value)
+def _first_fields(header: bytes) -> _Steps[dict[bytes, bytes]]:
+    """Return the unfolded value of the first field of each name that an envelope has."""
+    fields: dict[bytes, bytes] = {}
+    start = 0
+    while start < len(header):
+        stop = header.find(b"\n", start + _SCAN_BYTES)
+        stop = len(header) if stop < 0 else stop
+        for field in _FIELD.finditer(header, start, stop):
+            if (name := field[1].lower()) not in fields:
+                end = _FIELD_END.search(header, field.end())
+                value = header[field.end() : end.start() if end else None]
+                fields[name] = value.replace(b"\r\n", b"").replace(b"\n", b"").strip()
+        start = stop
+        if start < len(header):
+            yield
+    return fields
 
 
 @functools.lru_cache(maxsize=10_000)  # the same people write again and again
-def _written(value: bytes) -> bytes:
-    found = addresses(value)
+def _cached_address_list(value: bytes) -> bytes:
+    return _address_list(addresses(value))
+
+
+def _address_list(found: list[Address]) -> bytes:
     if not found:
         return NIL
     return b"(" + b"".join(listed(nil_or(part) for part in each) for each in found) + b")"
 
 
-def addresses(value: bytes) -> list[Address]:
-    """Those in a field (RFC 5322 section 3.4), as far as it can be read."""
+def _addresses(value: bytes) -> _Steps[list[Address]]:
     reader = _Addresses()
-    for token in _TOKEN.finditer(value):
+    for number, token in enumerate(_TOKEN.finditer(value, 0, ADDRESS_FIELD_MAX_BYTES), 1):
         reader.take(token)
         if len(reader.found) >= ADDRESSES_MAX:
             break
+        if not number % _TOKENS_PER_STEP:
+            yield
+    else:
+        if len(value) > ADDRESS_FIELD_MAX_BYTES:
+            reader.discard()  # the beginning of an address would name somebody else
     reader.end()
     if reader.in_group:
         reader.found.append((b"", b"", b"", b""))
@@ -76,9 +137,10 @@ class _Addresses:
         self.found: list[Address] = []
         self._depth = 0  # of comments
         self.in_group = False
-        self._begin()
+        self.discard()
 
-    def _begin(self) -> None:
+    def discard(self) -> None:
+        """Forget the current address, and begin the next."""
         self._words: list[bytes] = []  # of a name, or of an address without one
         self._comment: list[bytes] = []
         self._angle: list[bytes] | None = None  # what is between < and >
@@ -101,7 +163,7 @@ class _Addresses:
         elif sign == b":" and not self.in_group:
             self.found.append((b"", b"", self._name() or b"group", b""))
             self.in_group = True
-            self._begin()
+            self.discard()
         elif sign == b";":
             self.end()
         elif not self._closed:
@@ -119,14 +181,14 @@ class _Addresses:
         elif any(each.strip() for each in self._words):
             route, mailbox, host = _split([each for each in self._words if each.strip()])
             self.found.append((b"".join(self._comment).strip(), route, mailbox, host))
-        self._begin()
+        self.discard()
 
     def _name(self) -> bytes:
         return b" ".join(b"".join(self._words).split())
 
 
 def _unquoted(value: bytes) -> bytes:
-    return re.sub(rb"\\(.)", rb"\1", value, flags=re.DOTALL)
+    return b"\\".join([each.replace(b"\\", b"") for each in value.split(b"\\\\")])
 
 
 def _split(words: list[bytes]) -> tuple[bytes, bytes, bytes]:

@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Iterable, Sequence
 from urllib.parse import quote
 
 from mailraft.gateway.imap.grammar.output import NIL, listed, nil_or, string
 from mailraft.gateway.imap.message.content import Content
-from mailraft.gateway.imap.message.envelope import envelope
+from mailraft.gateway.imap.message.envelope import paced_envelope
 from mailraft.v1 import blob_pb2
 
-_MESSAGE = "message", "rfc822"
+_MESSAGE, _GLOBAL = ("message", "rfc822"), ("message", "global")
+_WORD_CHARS = 11  # even at four bytes each, they fit into an encoded word of 75 characters
 _EMPTY = b'("text" "plain" ("charset" "us-ascii") NIL NIL "7bit" 0 0'
 
 
-async def body_structure(content: Content, extended: bool) -> bytes:
-    """extended: BODYSTRUCTURE, else BODY."""
-    return await _part(content, await content.structure(), extended)
+async def body_structure(content: Content, extended: bool, rev2: bool = False) -> bytes:
+    """Return BODYSTRUCTURE if `extended`, otherwise BODY.
+
+    IMAP4rev2 describes message/global like message/rfc822, which IMAP4rev1 clients cannot parse.
+    """
+    return await _part(content, await content.structure(), extended, rev2)
 
 
-async def _part(content: Content, part: blob_pb2.BodyPart, extended: bool) -> bytes:
+async def _part(content: Content, part: blob_pb2.BodyPart, extended: bool, rev2: bool) -> bytes:
+    await content.checkpoint()
     if part.type == "multipart":
-        parts = [await _part(content, each, extended) for each in part.parts]
+        parts = [await _part(content, each, extended, rev2) for each in part.parts]
         # The grammar wants one, even where the boundary never came.
         inside = b"".join(parts) or _EMPTY + (b" NIL NIL NIL NIL)" if extended else b")")
         items = [inside, _text(part.subtype)]
@@ -29,26 +35,48 @@ async def _part(content: Content, part: blob_pb2.BodyPart, extended: bool) -> by
             items += [_parameters(part.parameters), *_extension(part)]
         return listed(items)
     kind = part.type, part.subtype
-    if kind == _MESSAGE and not part.parts:  # encoded, or too deep: the grammar wants its parts
-        kind = "application", "octet-stream"
+    is_message = kind == _MESSAGE or (rev2 and kind == _GLOBAL)
+    if is_message and not part.parts:  # encoded, or too deep: the grammar wants its parts
+        kind, is_message = ("application", "octet-stream"), False
     items = [
         *map(_text, kind),
         _parameters([*part.parameters, *_default(part)]),
         nil_or(f"<{part.content_id}>".encode() if part.content_id else b""),
-        _nil_or(part.description),
+        _nil_or(_encode_words(part.description)),
         _text(part.encoding),
         b"%d" % part.body_size_bytes,
     ]
-    if kind == _MESSAGE:
+    if is_message:
         inner = part.parts[0]
         header = await content.read(inner.header_offset_bytes, inner.header_size_bytes)
-        items += [envelope(header), await _part(content, inner, extended)]
-        items.append(b"%d" % part.body_lines)
+        items.append(await paced_envelope(header, content.checkpoint))
+        items.append(await _part(content, inner, extended, rev2))
+        items.append(b"%d" % (part.body_lines or await _count_lines(content, part)))
     elif part.type == "text":
         items.append(b"%d" % part.body_lines)
     if extended:
         items += [_nil_or(part.md5), *_extension(part)]
     return listed(items)
+
+
+async def _count_lines(content: Content, part: blob_pb2.BodyPart) -> int:
+    """Count the lines of message/global, which nodes before 0.5.0 do not report."""
+    lines, last_byte = 0, b"\n"
+    async for chunk in content.chunks(part.body_offset_bytes, part.body_size_bytes):
+        lines, last_byte = lines + chunk.count(b"\n"), chunk[-1:] or last_byte
+    return lines + (last_byte != b"\n")
+
+
+def _is_plain(text: str) -> bool:
+    return text.isascii() and text.replace("\t", " ").isprintable()
+
+
+def _encode_words(text: str) -> str:
+    """Encode text that the store has decoded, since clients expect a header value (RFC 2047)."""
+    if _is_plain(text):
+        return text
+    pieces = (text[at : at + _WORD_CHARS].encode() for at in range(0, len(text), _WORD_CHARS))
+    return " ".join(f"=?utf-8?b?{b64encode(piece).decode()}?=" for piece in pieces)
 
 
 def _default(part: blob_pb2.BodyPart) -> Sequence[blob_pb2.Parameter]:
@@ -73,7 +101,7 @@ def _parameters(parameters: Iterable[blob_pb2.Parameter]) -> bytes:
 
 def _in_ascii(parameter: blob_pb2.Parameter) -> tuple[str, str]:
     """The store has decoded it; clients expect it as a header has it (RFC 2231)."""
-    if parameter.value.isascii():
+    if _is_plain(parameter.value):
         return parameter.name, parameter.value
     return f"{parameter.name}*", f"utf-8''{quote(parameter.value, safe='')}"
 

@@ -9,7 +9,7 @@ from mailraft.client import MessageView
 from mailraft.gateway.imap.grammar.output import NIL, string
 from mailraft.gateway.imap.mailbox import flags
 from mailraft.gateway.imap.message.content import Content
-from mailraft.gateway.imap.message.envelope import envelope
+from mailraft.gateway.imap.message.envelope import paced_envelope
 from mailraft.gateway.imap.message.structure import body_structure
 from mailraft.v1 import message_pb2
 from mailraft.wire.folding import folded_field
@@ -19,6 +19,10 @@ SEARCHED = ("SUBJECT", "FROM", "TO", "CC", "BCC")
 # In place of a searched field, which has no capitals: there is none; only the store has all of it.
 ABSENT, CUT = b"ABSENT", b"CUT"
 
+# The names of the items whose value differs after ENABLE IMAP4rev2. Indexes keep them separately.
+REV2_NAMES = {"BODY": "BODY/rev2", "BODYSTRUCTURE": "BODYSTRUCTURE/rev2"}
+
+_PREVIEW_CHARS = 200  # RFC 8970 section 3.3
 _FIRST_S, _LAST_S = -62_135_596_800, 253_402_300_799  # years have four digits
 _MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 
@@ -47,7 +51,7 @@ async def _size(content: Content) -> bytes:
 
 
 async def _envelope(content: Content) -> bytes:
-    return envelope(await content.header())
+    return await paced_envelope(await content.header(), content.checkpoint)
 
 
 OF_RECORD: dict[str, _OfRecord] = {
@@ -55,10 +59,10 @@ OF_RECORD: dict[str, _OfRecord] = {
     "FLAGS": lambda message, place: flags.written(message.keywords, place.deleted),
     "INTERNALDATE": lambda message, _: _date_time(message.internal_time_ms),
     "MODSEQ": lambda _, place: b"(%d)" % place.modseq,
-    "EMAILID": lambda message, _: f"({message.id})".encode(),
+    "EMAILID": lambda message, _: f"({message.original_id or message.id})".encode(),
     "THREADID": lambda message, _: f"({message.thread_id})".encode() if message.thread_id else NIL,
     "SAVEDATE": lambda _, place: _date_time(place.saved_time_ms),
-    "PREVIEW": lambda message, _: string(message.derived.preview.encode()),
+    "PREVIEW": lambda message, _: string(message.derived.preview[:_PREVIEW_CHARS].encode()),
     **{name: _searched(name.lower()) for name in SEARCHED},
 }
 OF_CONTENT: dict[str, Callable[[Content], Awaitable[bytes]]] = {
@@ -66,6 +70,8 @@ OF_CONTENT: dict[str, Callable[[Content], Awaitable[bytes]]] = {
     "ENVELOPE": _envelope,
     "BODY": lambda content: body_structure(content, extended=False),
     "BODYSTRUCTURE": lambda content: body_structure(content, extended=True),
+    "BODY/rev2": lambda content: body_structure(content, extended=False, rev2=True),
+    "BODYSTRUCTURE/rev2": lambda content: body_structure(content, extended=True, rev2=True),
 }
 
 

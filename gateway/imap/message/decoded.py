@@ -1,0 +1,180 @@
+"""The sections that FETCH BINARY returns (RFC 3516), read as streams from any offset."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Hashable, Iterator
+from typing import Final, NamedTuple, Protocol
+
+from mailraft.gateway.imap.errors import NoError
+from mailraft.gateway.imap.message.content import READ_AHEAD_BYTES, Content, find_part
+from mailraft.gateway.imap.message.line_ends import with_crlf
+from mailraft.gateway.imap.message.transfer_encodings import DECODERS, IDENTITY_ENCODINGS
+from mailraft.v1 import blob_pb2
+
+BLOCK_BYTES = 64 * 1024  # of encoded input between two checkpoints
+END: Final = 2**64  # is beyond the end of every section
+_CACHED_PARTS_MAX = 64
+# In these charsets the byte 0x0A need not be a line end.
+_WIDE_CHARSETS = ("utf-16", "utf16", "utf-32", "utf32", "ucs-", "unicode", "iso-10646")
+
+
+class BinarySection(Protocol):
+    """The decoded bytes of a part or of a whole message."""
+
+    async def size(self) -> int:
+        """Return the number of bytes."""
+
+    def chunks(self, start: int, end: int) -> AsyncIterator[bytes]:
+        """Yield the bytes between two offsets, which may lie beyond the end."""
+
+
+class _Checkpoint(NamedTuple):
+    """The state of the decoder at the start of a block."""
+
+    offset: int = 0  # in the decoded bytes
+    remainder: bytes = b""
+    last_byte: bytes = b""
+
+
+class CheckpointCache:
+    """Keeps the checkpoints of recently decoded parts.
+
+    Without them, a client that downloads a part in pieces would have it decoded from its start for
+    each piece.
+    """
+
+    def __init__(self) -> None:
+        self._parts: OrderedDict[Hashable, list[_Checkpoint]] = OrderedDict()
+
+    def get(self, key: Hashable) -> list[_Checkpoint]:
+        """Return the list of a part, which its readers extend."""
+        checkpoints = self._parts.setdefault(key, [_Checkpoint()])
+        self._parts.move_to_end(key)
+        if len(self._parts) > _CACHED_PARTS_MAX:
+            self._parts.popitem(last=False)
+        return checkpoints
+
+
+async def open_section(
+    content: Content, path: tuple[int, ...], cache: CheckpointCache
+) -> BinarySection | None:
+    """Return a section, or None if there is no such part. Raises NoError for an unknown encoding.
+
+    A whole message and a multipart keep the encodings of the parts inside them.
+    """
+    root = await content.structure()
+    if not path:
+        return await _unencoded(content, root, 0)
+    part = find_part(root, path)
+    if part is None:
+        return None
+    if part.type == "multipart" or part.encoding in IDENTITY_ENCODINGS:
+        return await _unencoded(content, part, part.body_offset_bytes)
+    if part.encoding not in DECODERS:
+        raise NoError(f"Part {part.part_id} has an unknown transfer encoding", "UNKNOWN-CTE")
+    if part.body_size_bytes <= BLOCK_BYTES:
+        return _Decoded(content, part, [_Checkpoint()])
+    return _Decoded(content, part, cache.get((content.key, part.body_offset_bytes)))
+
+
+def _is_text(part: blob_pb2.BodyPart) -> bool:
+    charset = next((each.value for each in part.parameters if each.name == "charset"), "")
+    return part.type in ("text", "message") and not charset.lower().startswith(_WIDE_CHARSETS)
+
+
+class _Decoded:
+    """A part in base64 or quoted-printable. It is decoded in blocks at fixed offsets."""
+
+    def __init__(
+        self, content: Content, part: blob_pb2.BodyPart, checkpoints: list[_Checkpoint]
+    ) -> None:
+        self._content, self._checkpoints = content, checkpoints
+        self._start, self._encoded_size = part.body_offset_bytes, part.body_size_bytes
+        self._blocks = -(-self._encoded_size // BLOCK_BYTES)
+        self._decode = DECODERS[part.encoding]
+        # Lines of text must end with CRLF (RFC 3516 section 6), but a file must arrive unchanged.
+        self._has_lines = _is_text(part) and part.disposition != "attachment"
+
+    async def size(self) -> int:
+        async for _ in self.chunks(END, END + 1):
+            pass
+        return self._checkpoints[-1].offset
+
+    async def chunks(self, start: int, end: int) -> AsyncIterator[bytes]:
+        checkpoints = self._checkpoints
+        block = bisect_right(checkpoints, start, key=lambda each: each.offset) - 1
+        encoded = b""
+        while block < self._blocks and checkpoints[block].offset < end:
+            offset = checkpoints[block].offset
+            encoded = encoded or await self._read_blocks(block, end - offset)
+            await self._content.checkpoint()
+            data = self._decode_block(block, encoded[:BLOCK_BYTES])
+            block, encoded = block + 1, encoded[BLOCK_BYTES:]
+            if start < offset + len(data):
+                yield data[max(start - offset, 0) : end - offset]
+
+    async def _read_blocks(self, first: int, wanted_bytes: int) -> bytes:
+        """Read about as many blocks as decode to the wanted number of bytes."""
+        count = min(wanted_bytes * 3 // 2, READ_AHEAD_BYTES - 1) // BLOCK_BYTES + 1
+        begin = first * BLOCK_BYTES
+        size = min(count * BLOCK_BYTES, self._encoded_size - begin)
+        return await self._content.read(self._start + begin, size)
+
+    def _decode_block(self, block: int, encoded: bytes) -> bytes:
+        state = self._checkpoints[block]
+        data, remainder = self._decode(state.remainder + encoded, block + 1 == self._blocks)
+        if self._has_lines:
+            data = with_crlf(data, state.last_byte)
+        if block + 1 == len(self._checkpoints):
+            last_byte = data[-1:] or state.last_byte
+            self._checkpoints.append(_Checkpoint(state.offset + len(data), remainder, last_byte))
+        return data
+
+
+class _Segment(NamedTuple):
+    """A range of the message: of its stored bytes, or of its form with CRLF."""
+
+    start: int
+    size: int
+    stored: bool = False
+
+
+class _Unencoded:
+    """A section that needs no decoding."""
+
+    def __init__(self, content: Content, segments: list[_Segment]) -> None:
+        self._content, self._segments = content, segments
+
+    async def size(self) -> int:
+        return sum(each.size for each in self._segments)
+
+    async def chunks(self, start: int, end: int) -> AsyncIterator[bytes]:
+        offset = 0
+        for segment in self._segments:
+            first, last = max(start - offset, 0), min(end - offset, segment.size)
+            offset += segment.size
+            if first < last:
+                read = self._content.stored_chunks if segment.stored else self._content.chunks
+                async for chunk in read(segment.start + first, last - first):
+                    yield chunk
+
+
+async def _unencoded(content: Content, part: blob_pb2.BodyPart, start: int) -> _Unencoded:
+    """Return a part from an offset on. Binary data in it keeps its bare LFs."""
+    layout, segments = await content.layout(), []
+    for leaf in () if layout.as_stored else _binary_leaves(part):
+        begin, end, _ = layout.stored(leaf.body_offset_bytes, leaf.body_size_bytes)
+        segments.append(_Segment(start, leaf.body_offset_bytes - start))
+        segments.append(_Segment(begin, end - begin, stored=True))
+        start = leaf.body_offset_bytes + leaf.body_size_bytes
+    segments.append(_Segment(start, part.body_offset_bytes + part.body_size_bytes - start))
+    return _Unencoded(content, segments)
+
+
+def _binary_leaves(part: blob_pb2.BodyPart) -> Iterator[blob_pb2.BodyPart]:
+    for child in part.parts:
+        yield from _binary_leaves(child)
+    if not part.parts and part.encoding == "binary" and not _is_text(part):
+        yield part

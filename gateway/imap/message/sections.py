@@ -1,0 +1,126 @@
+"""Prepares the values of the FETCH items that are read from the bytes of a message."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from mailraft.gateway.imap.grammar.fetch import FetchItem, Section
+from mailraft.gateway.imap.grammar.output import NIL, literal, replace_nul
+from mailraft.gateway.imap.message import decoded, values
+from mailraft.gateway.imap.message.content import Content, Place
+from mailraft.gateway.imap.message.header_fields import FieldIndex, normalize_names, select_fields
+
+HELD_MAX_BYTES = 256 * 1024  # of the literals of one message; the others are streamed
+_INDEXED_ABOVE_BYTES = 16 * 1024
+
+
+class StreamedLiteral(NamedTuple):
+    """A literal whose bytes are read while it is sent."""
+
+    prefix: bytes
+    chunks: Callable[[], AsyncIterator[bytes]]
+
+
+Value = bytes | StreamedLiteral
+
+
+class ContentItems:
+    """The items of one command that need the bytes of a message."""
+
+    def __init__(self, items: Sequence[FetchItem], cache: decoded.CheckpointCache) -> None:
+        self.items, self.cache = items, cache
+        self.field_names = [
+            normalize_names(each.section.fields if each.section else ()) for each in items
+        ]
+        self.all_field_names = frozenset[bytes]().union(*self.field_names)
+
+    async def prepare(self, content: Content) -> list[Value]:
+        """Return a value for each item. Raises NoError before any part of a response is written."""
+        reader = _Reader(content, self)
+        return [
+            await reader.value(*each) for each in zip(self.items, self.field_names, strict=True)
+        ]
+
+
+class _Reader:
+    """Reads the items of one message, and holds at most HELD_MAX_BYTES of them."""
+
+    def __init__(self, content: Content, request: ContentItems) -> None:
+        self._content, self._request = content, request
+        self._free_bytes = HELD_MAX_BYTES
+        self._binary: dict[tuple[int, ...], decoded.BinarySection | None] = {}
+        self._indexed: tuple[Place, FieldIndex] | None = None
+
+    async def value(self, item: FetchItem, field_names: frozenset[bytes]) -> Value:
+        await self._content.checkpoint()
+        section = item.section
+        if section is None:
+            return await values.OF_CONTENT[item.name](self._content)
+        if item.name.startswith("BINARY"):
+            return await self._binary_value(item, section)
+        place = await self._content.place(section)
+        if place is None:
+            return NIL
+        if section.fields:
+            negate = section.text.endswith("NOT")
+            read = partial(self._header_fields, item, place, field_names, negate)
+            return await self._measured(read, binary=False)
+        start = min(item.start, place[1])
+        count = min(_end(item), place[1]) - start
+        if count > self._free_bytes:
+            read = partial(self._content.chunks, place[0] + start, count)
+            return StreamedLiteral(b"{%d}\r\n" % count, partial(_without_nul, read))
+        self._free_bytes -= count
+        return literal(await self._content.read(place[0] + start, count))
+
+    async def _binary_value(self, item: FetchItem, section: Section) -> Value:
+        if section.path not in self._binary:
+            cache = self._request.cache
+            self._binary[section.path] = await decoded.open_section(
+                self._content, section.path, cache
+            )
+        part = self._binary[section.path]
+        if item.name == "BINARY.SIZE[]":
+            return b"%d" % (0 if part is None else await part.size())
+        if part is None:
+            return NIL
+        return await self._measured(partial(part.chunks, item.start, _end(item)), binary=True)
+
+    async def _measured(self, read: Callable[[], AsyncIterator[bytes]], binary: bool) -> Value:
+        """Read a value once for its size, which precedes a literal, and keep it if it is small."""
+        size, has_nul, held = 0, False, []
+        async for chunk in read():
+            size, has_nul = size + len(chunk), has_nul or b"\0" in chunk
+            if size <= self._free_bytes:
+                held.append(chunk)
+        # Only data that contains NUL is sent as a literal8 (RFC 3516 section 4.3).
+        prefix = (b"~{%d}\r\n" if binary and has_nul else b"{%d}\r\n") % size
+        if size > self._free_bytes:
+            return StreamedLiteral(prefix, read if binary else partial(_without_nul, read))
+        self._free_bytes -= size
+        data = b"".join(held)
+        return prefix + (data if binary else replace_nul(data))
+
+    async def _header_fields(
+        self, item: FetchItem, place: Place, names: frozenset[bytes], negate: bool
+    ) -> AsyncIterator[bytes]:
+        if place[1] <= _INDEXED_ABOVE_BYTES:
+            data = select_fields(await self._content.read(*place), names, negate)
+        else:
+            if self._indexed is None or self._indexed[0] != place:
+                index = FieldIndex(await self._content.read(*place), self._content.checkpoint)
+                await index.build(self._request.all_field_names)
+                self._indexed = place, index
+            data = await self._indexed[1].select(names, negate)
+        yield data[item.start : _end(item)]
+
+
+def _end(item: FetchItem) -> int:
+    return decoded.END if item.count is None else item.start + item.count
+
+
+async def _without_nul(read: Callable[[], AsyncIterator[bytes]]) -> AsyncIterator[bytes]:
+    async for chunk in read():
+        yield replace_nul(chunk)

@@ -1,0 +1,55 @@
+"""Incremental decoders of MIME transfer encodings (RFC 2045 section 6).
+
+A decoder takes the bytes that its last call left over, followed by new input. It returns the
+decoded bytes and the new remainder, which is its only state and is bounded in size. Malformed input
+is decoded as far as possible.
+"""
+
+from __future__ import annotations
+
+import binascii
+import re
+import string
+from collections.abc import Callable, Mapping
+from typing import Final
+
+Decoder = Callable[[bytes, bool], tuple[bytes, bytes]]
+
+IDENTITY_ENCODINGS: Final = frozenset({"7bit", "8bit", "binary"})
+_BASE64_ALPHABET = f"{string.ascii_letters}{string.digits}+/".encode()
+_NOT_BASE64 = bytes(set(range(256)) - set(_BASE64_ALPHABET))
+_STRAY_EQUALS_SIGN = re.compile(rb"=(?![0-9A-Fa-f]{2}|\r\n)")
+# No valid line is longer (RFC 5322 section 2.1.1), so a longer run of blanks is no padding.
+_PADDING_MAX_BYTES = 1000
+
+
+def decode_base64(data: bytes, final: bool) -> tuple[bytes, bytes]:
+    """Ignore characters outside the alphabet, and everything after the padding."""
+    text, padding, _ = data.partition(b"=")
+    letters = text.translate(None, _NOT_BASE64)
+    if padding or final:
+        usable = len(letters) - (len(letters) % 4 == 1)
+        return binascii.a2b_base64(letters[:usable] + b"=" * (-usable % 4)), padding
+    usable = len(letters) - len(letters) % 4
+    return binascii.a2b_base64(letters[:usable]), letters[usable:]
+
+
+def decode_quoted_printable(data: bytes, final: bool) -> tuple[bytes, bytes]:
+    """Decode lines that end with CRLF. An equals sign that starts no escape stands for itself."""
+    if final:
+        data, remainder = data.rstrip(b" \t").removesuffix(b"="), b""
+    else:
+        cut = max(len(data.rstrip(b" \t\r")), len(data) - _PADDING_MAX_BYTES)
+        if (escape := data.rfind(b"=", max(cut - 2, 0), cut)) >= 0:
+            cut = escape
+        data, remainder = data[:cut], data[cut:]
+    if b" \r\n" in data or b"\t\r\n" in data:
+        *lines, last = data.split(b"\r\n")
+        data = b"\r\n".join([*(line.rstrip(b" \t") for line in lines), last])
+    return binascii.a2b_qp(_STRAY_EQUALS_SIGN.sub(b"=3D", data)), remainder
+
+
+DECODERS: Final[Mapping[str, Decoder]] = {
+    "base64": decode_base64,
+    "quoted-printable": decode_quoted_printable,
+}
