@@ -29,6 +29,7 @@ from mailraft.gateway.metrics import GatewayMetrics
 from mailraft.gateway.postfix.maps import Maps
 from mailraft.gateway.postfix.sasl import Sasl
 from mailraft.gateway.readiness import Readiness
+from mailraft.gateway.spool import SpoolBudget
 from mailraft.gateway.stream import hang_up
 from mailraft.gateway.tls import ServerTls
 
@@ -102,7 +103,8 @@ class Gateway:
             connections_per_user_max=options.imap_connections_per_user_max,
             connections_per_address_max=options.imap_connections_per_address_max,
         )
-        imap = ImapServer(self._mail, logins, settings, self._metrics)
+        spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget
+        imap = ImapServer(self._mail, logins, settings, self._metrics, spools=spools)
         self._imap = imap
         if options.imaps and tls is not None:
             opened["imaps"] = await self._listen("imaps", options.imaps, imap.serve, tls)
@@ -110,7 +112,7 @@ class Gateway:
             "imap": (options.imap, imap.serve),
             "lmtp": (
                 options.lmtp,
-                Lmtp(self._mail, addresses, options.name, options.mails_max, self._metrics).serve,
+                Lmtp(self._mail, addresses, options.name, spools, self._metrics).serve,
             ),
             "postfix_maps": (options.postfix_maps, Maps(addresses).serve),
             "postfix_sasl": (options.postfix_sasl, Sasl(logins).serve),

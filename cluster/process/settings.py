@@ -224,7 +224,8 @@ class GatewaySettings(ProcessSettings):
     postfix_sasl_address: Door = ""
     """Where Postfix has passwords checked (`smtpd_sasl_type = dovecot`), in the same way."""
     mails_max: int = Field(default=32, ge=1)
-    """Mails that are on their way in at the same time; others wait. Each is held in memory."""
+    """Maximum number of incoming messages (LMTP and APPEND) that are written to the store at the
+    same time. Others wait in memory (128 MiB in total) or in temporary files in TMPDIR."""
     imap_connections_max: int = Field(default=10_000, ge=1, le=10_000)
     """Connections of mail programs; the next is told so and closed. For more, run more gateways.
     `connections_max` counts those of mail servers."""

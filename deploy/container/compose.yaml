@@ -111,6 +111,7 @@ services:
     volumes:
       - ./certs/gateway:/etc/mailraft/certs:ro
       - ./tls:/etc/mailraft/tls:ro
+      - /tmp # large incoming messages are buffered here, so it must not be a tmpfs
 
 networks:
   cluster: {}
