@@ -78,6 +78,7 @@ _OPERATING = {
         "Rebalance FinalizeUpgrade UpdateSettings"
     ),
     "JobService": "StartJob CancelJob",
+    "LoginService": "ExportPasswords",  # it returns password hashes
 }
 _CLUSTER = {
     "ClusterService": (
