@@ -19,7 +19,7 @@ from mailraft.gateway.imap.message.content import AT_ONCE, WHOLE_BYTES, of_each
 from mailraft.gateway.imap.message.decoded import CheckpointCache
 from mailraft.gateway.imap.message.sections import HELD_MAX_BYTES, ContentItems, Value
 from mailraft.gateway.imap.once import once
-from mailraft.v1 import change_pb2, message_pb2
+from mailraft.v1 import message_pb2, message_service_pb2
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
@@ -209,10 +209,10 @@ class _Sender:
             if self._is_expected(change, by_uid[uid]):
                 self._selected.told[uid] = change.modseq
 
-    async def _store_seen(self, sent: list[int]) -> dict[int, change_pb2.MailboxChange]:
+    async def _store_seen(self, sent: list[int]) -> dict[int, message_service_pb2.KeywordChange]:
         await self._out.flush()
         connection = self._connection
-        changes: dict[int, change_pb2.MailboxChange] = {}
+        changes: dict[int, message_service_pb2.KeywordChange] = {}
         for uid_set in self._selected.uid_sets(uids.of(sent)):
             reply = await once(
                 connection.mail.modify_keywords, connection.account, uid_set, add=[flags.SEEN]
@@ -220,7 +220,7 @@ class _Sender:
             changes |= {each.uid: each for each in reply.changed}
         return changes
 
-    def _is_expected(self, change: change_pb2.MailboxChange, before: message_pb2.Message) -> bool:
+    def _is_expected(self, change: message_service_pb2.KeywordChange, before: message_pb2.Message) -> bool:
         same_keywords = set(change.keywords) == {*before.keywords, flags.SEEN}
         return same_keywords and change.deleted == self._selected.membership(before).deleted
 
