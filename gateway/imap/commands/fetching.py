@@ -220,7 +220,9 @@ class _Sender:
             changes |= {each.uid: each for each in reply.changed}
         return changes
 
-    def _is_expected(self, change: message_service_pb2.KeywordChange, before: message_pb2.Message) -> bool:
+    def _is_expected(
+        self, change: message_service_pb2.KeywordChange, before: message_pb2.Message
+    ) -> bool:
         same_keywords = set(change.keywords) == {*before.keywords, flags.SEEN}
         return same_keywords and change.deleted == self._selected.membership(before).deleted
 

@@ -1,0 +1,382 @@
+"""Tests of FETCH (RFC 9051 section 6.4.5), BINARY (RFC 3516) and PREVIEW (RFC 8970)."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import binascii
+import random
+import re
+import socket
+import time
+import tracemalloc
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+import imap_gateway
+from imap_talk import Talk, connected
+from mailraft.client import AsyncClient, errors
+from mailraft.client.aio import bodies
+from mailraft.gateway.imap.grammar.output import Output
+from mailraft.gateway.imap.message import content, decoded, envelope, header_fields
+from mailraft.gateway.imap.message.transfer_encodings import DECODERS
+
+MIB = 1024 * 1024
+SMALL = b"Subject: s\r\n\r\ntext\r\n"
+
+
+@pytest.fixture
+async def store(node: str) -> AsyncIterator[AsyncClient]:
+    """A client that stores messages exactly as a test writes them."""
+    async with AsyncClient(node, insecure=True) as client:
+        yield client
+
+
+def part(encoding: str, body: bytes, content_type: str = "application/pdf") -> bytes:
+    """Return a message or a part with this body."""
+    header = f"Content-Type: {content_type}\r\nContent-Transfer-Encoding: {encoding}\r\n\r\n"
+    return header.encode() + body
+
+
+def in_base64(data: bytes, content_type: str = "application/pdf") -> bytes:
+    """Return a message whose body decodes to the data."""
+    return part("base64", base64.encodebytes(data).replace(b"\n", b"\r\n"), content_type)
+
+
+async def load(store: AsyncClient, talk: Talk, *messages: bytes) -> None:
+    """Store messages in the INBOX, and select it."""
+    for message in messages:
+        await store.append("alice", [message])
+    await talk.ok("SELECT INBOX")
+
+
+async def literals(talk: Talk, arguments: str) -> list[tuple[bytes, bytes]]:
+    """Return the marker (empty, or a tilde for a literal8) and the bytes of each literal."""
+    talk.send(f"raw FETCH {arguments}\r\n")
+    found = []
+    while not (line := await talk.reader.readline()).startswith(b"raw "):
+        assert line, "the connection was closed"
+        if prefix := re.search(rb"(~?)\{(\d+)\}\r\n\Z", line):
+            found.append((prefix[1], await talk.reader.readexactly(int(prefix[2]))))
+    assert line.startswith(b"raw OK"), line
+    return found
+
+
+def count_reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return a list that receives the size of each read from the store."""
+    sizes: list[int] = []
+    download = content.Content._download
+
+    async def counted(self: content.Content, begin: int, end: int) -> list[bytes]:
+        sizes.append(end - begin)
+        return await download(self, begin, end)
+
+    monkeypatch.setattr(content.Content, "_download", counted)
+    return sizes
+
+
+async def no_checkpoint() -> None:
+    """Stand in for a pacer."""
+
+
+async def test_seen_is_reported_with_the_body(store: AsyncClient, talk: Talk) -> None:
+    """There is one response per message. PEEK next to the same item does not prevent the flag."""
+    await load(store, talk, SMALL, SMALL)
+    assert await talk.ok("FETCH 1 (BODY[TEXT] BODY.PEEK[TEXT])") == [
+        "* 1 FETCH (FLAGS (\\Seen) BODY[TEXT] {6}\r\ntext\r\n)"
+    ]
+    await talk.ok("ENABLE CONDSTORE")
+    [response] = await talk.ok("FETCH 2 BODY[TEXT]")
+    [stored] = await talk.ok("FETCH 2 (FLAGS MODSEQ)")
+    assert "\\Seen" in stored
+    assert response == "* 2 FETCH (UID 2 BODY[TEXT] {6}\r\ntext\r\n " + stored.partition("(")[2]
+    assert await talk.ok("SEARCH UNSEEN") == ["* SEARCH"]
+
+
+@pytest.mark.parametrize("enable", ["NOOP", "ENABLE CONDSTORE"])
+async def test_an_interrupted_fetch_leaves_unsent_messages_unseen(
+    store: AsyncClient, port: int, talk: Talk, enable: str
+) -> None:
+    """Neither the message that was cut off nor those after it get the flag."""
+    await load(store, talk, SMALL + b"x" * (16 * MIB), SMALL, SMALL)
+    async with connected(port) as phone:
+        await phone.ok(enable)
+        await phone.ok("SELECT INBOX")
+        phone.send("a FETCH 1:3 BODY[]\r\n")
+        assert b"FETCH" in await phone.reader.readline()
+        assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
+        phone.writer.transport.abort()
+    assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
+
+
+async def test_a_refused_fetch_sets_no_flag(store: AsyncClient, talk: Talk) -> None:
+    """An unknown encoding gets UNKNOWN-CTE and no partial response (RFC 3516 section 4.3)."""
+    await load(store, talk, part("x-uuencode", b"begin"))
+    [response] = await talk("FETCH 1 (BODY[] BINARY[1])")
+    assert response.startswith("NO [UNKNOWN-CTE]")
+    assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
+
+
+@pytest.mark.parametrize("enable", ["NOOP", "ENABLE CONDSTORE"])
+async def test_seen_is_taken_back_if_it_cannot_be_stored(
+    store: AsyncClient, talk: Talk, monkeypatch: pytest.MonkeyPatch, enable: str
+) -> None:
+    """The last flags that the client receives are the stored ones."""
+
+    async def fail(*_: Any, **__: Any) -> None:
+        raise errors.OverloadedError("test")
+
+    await talk.ok(enable)
+    await load(store, talk, SMALL)
+    monkeypatch.setattr(AsyncClient, "modify_keywords", fail)
+    *responses, status = await talk("FETCH 1 BODY[]")
+    assert status.startswith("NO [UNAVAILABLE]")
+    assert "FLAGS ()" in responses[-1]
+
+
+async def test_the_requested_response_comes_first(
+    store: AsyncClient, port: int, talk: Talk
+) -> None:
+    """Scripts take the first FETCH response as the one that they asked for."""
+    await load(store, talk, SMALL, SMALL)
+    async with connected(port) as other:
+        await other.ok("SELECT INBOX")
+        await other.ok("STORE 2 +FLAGS (\\Flagged)")
+    requested, unsolicited = await talk.ok("UID FETCH 1 BODY.PEEK[]")
+    assert requested.startswith("* 1 FETCH (UID 1 BODY[]")
+    assert unsolicited.startswith("* 2 FETCH")
+
+
+@pytest.mark.parametrize("padding_bytes", [0, MIB])
+async def test_nul_appears_only_in_a_literal8(
+    store: AsyncClient, talk: Talk, padding_bytes: int
+) -> None:
+    """Other literals have 0x80 in its place, so that sizes and offsets stay the same."""
+    body = b"x" * padding_bytes + b"a\0b"
+    message = b"Subject: c\0d\r\nContent-Description: =?utf-8?q?e=00=0D=0Af?=\r\n\r\n" + body
+    await load(store, talk, message)
+    assert await literals(talk, "1 BODY.PEEK[]") == [(b"", message.replace(b"\0", b"\x80"))]
+    assert await literals(talk, "1 BINARY.PEEK[1]") == [(b"~", body)]
+    assert await literals(talk, "1 BINARY.PEEK[1]<0.1>") == [(b"", body[:1])]
+    [response] = await talk.ok(
+        "FETCH 1 (ENVELOPE BODYSTRUCTURE BODY.PEEK[HEADER.FIELDS (Subject)])"
+    )
+    assert "\0" not in response
+
+
+@pytest.mark.parametrize("encoding", DECODERS)
+def test_decoding_does_not_depend_on_block_boundaries(encoding: str) -> None:
+    """This holds for malformed input too."""
+    decode, generator = DECODERS[encoding], random.Random(1)
+    pieces = [b"=", b" ", b"\t", b"\r\n", b"\r", b"4", b"1", b"x", b"=41", b"=\r\n", b"QUJD" * 2]
+    for _ in range(3000):
+        data = b"".join(generator.choices(pieces, k=generator.randrange(12)))
+        cut = generator.randrange(len(data) + 1)
+        first, remainder = decode(data[:cut], False)
+        assert first + decode(remainder + data[cut:], True)[0] == decode(data, True)[0], (data, cut)
+
+
+def test_quoted_printable() -> None:
+    """Padding and soft line breaks are removed, and a stray equals sign removes nothing."""
+    data = b"a \t\r\nb= \r\nc=3D=c3=A4 == =\rx=20\r\nd ="
+    assert DECODERS["quoted-printable"](data, True)[0] == "a\r\nbc=ä == =\rx \r\nd ".encode()
+
+
+async def test_any_range_of_a_decoded_part(
+    store: AsyncClient, talk: Talk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Ranges agree with the whole part and with BINARY.SIZE, in any order."""
+    monkeypatch.setattr(decoded, "BLOCK_BYTES", 7)
+    generator = random.Random(2)
+    data = generator.randbytes(600)
+    quoted = binascii.b2a_qp(data, istext=False)
+    await load(store, talk, in_base64(data), part("quoted-printable", quoted))
+    for number in (1, 2):
+        for _ in range(30):
+            start, count = generator.randrange(650), generator.randrange(1, 200)
+            [(_, found)] = await literals(talk, f"{number} BINARY.PEEK[1]<{start}.{count}>")
+            assert found == data[start : start + count]
+        assert await talk.ok(f"FETCH {number} BINARY.SIZE[1]") == [
+            f"* {number} FETCH (BINARY.SIZE[1] 600)"
+        ]
+
+
+async def test_binary_ends_lines_of_text_with_crlf(store: AsyncClient, talk: Talk) -> None:
+    """RFC 3516 section 6 requires it. Files, UTF-16 and binary data stay as they are."""
+    data = b"a\nb"
+    attached = b"Content-Disposition: attachment\r\n" + in_base64(data, "text/plain")
+    nested = part("8bit", b"--b\r\n%b\r\n--b--\r\n", "multipart/mixed; boundary=b") % part(
+        "binary", data
+    )
+    text, wide = in_base64(data, "text/plain"), in_base64(data, "text/plain; charset=UTF-16")
+    await load(store, talk, text, wide, attached, nested)
+    found = [value for _, value in await literals(talk, "1:4 BINARY.PEEK[1]")]
+    assert found == [b"a\r\nb", data, data, data]
+    assert await literals(talk, "4 BINARY.PEEK[]") == [(b"", nested)]
+
+
+async def test_runs_of_blanks_are_decoded_in_linear_time(store: AsyncClient, talk: Talk) -> None:
+    """A quadratic decoder would need hours."""
+    body = b" " * MIB + b"x"
+    await load(store, talk, part("quoted-printable", body))
+    began_s = time.process_time()
+    assert await literals(talk, "1 BINARY.PEEK[1]") == [(b"", body)]
+    assert time.process_time() - began_s < 10
+
+
+@pytest.mark.parametrize("item", ["BODY", "BINARY"])
+async def test_a_partial_fetch_reads_only_its_part(
+    store: AsyncClient, port: int, talk: Talk, monkeypatch: pytest.MonkeyPatch, item: str
+) -> None:
+    """After the first pass over a part, this holds at any offset and on any connection."""
+    await load(store, talk, in_base64(random.Random(3).randbytes(3 * MIB)))
+    reads = count_reads(monkeypatch)
+    await literals(talk, f"1 {item}.PEEK[1]<0.1000>")
+    assert 0 < sum(reads) <= 2 * decoded.BLOCK_BYTES
+    [(_, whole)] = await literals(talk, f"1 {item}.PEEK[1]")
+    reads.clear()
+    async with connected(port) as other:
+        await other.ok("EXAMINE INBOX")
+        [(_, found)] = await literals(other, f"1 {item}.PEEK[1]<3000000.1000>")
+    assert found == whole[3_000_000:3_001_000]
+    assert 0 < sum(reads) <= 2 * decoded.BLOCK_BYTES
+
+
+async def test_many_items_are_not_held_in_memory(store: AsyncClient, talk: Talk) -> None:
+    """A response of 24 MB is sent with a few megabytes."""
+    await load(store, talk, b"X: " + b"h" * 240_000 + b"\r\n\r\n")
+    kinds = ("BODY.PEEK[]", "BINARY.PEEK[]", "BODY.PEEK[HEADER.FIELDS (X)]")
+    items = " ".join(f"{kinds[number % 3]}<{number}.240000>" for number in range(99))
+    tracemalloc.start()
+    try:
+        talk.send(f"a FETCH 1 ({items})\r\n")
+        received, tail = 0, b""
+        while b"\r\na OK" not in tail:
+            chunk = await talk.reader.read(MIB)
+            assert chunk
+            received, tail = received + len(chunk), (tail + chunk)[-100:]
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert received > 23_000_000
+    assert peak_bytes < 6 * MIB
+
+
+async def test_the_field_index_agrees_with_a_scan() -> None:
+    """Fields keep their order, spelling and folding."""
+    generator = random.Random(4)
+    lines = [b"A: 1\r\n", b"a : 2\r\n", b"B:\r\n", b" folded\r\n", b"C: 3\r\n", b"stray\r\n"]
+    header = b"".join(generator.choices(lines, k=3000))
+    index = header_fields.FieldIndex(header, no_checkpoint)
+    await index.build({b"a", b"b", b"z"})
+    for names in ({b"a"}, {b"a", b"b"}, {b"z"}):
+        for negate in (False, True):
+            expected = header_fields.select_fields(header, names, negate)
+            assert await index.select(names, negate) == expected
+
+
+async def test_a_huge_address_field_is_parsed_in_steps() -> None:
+    """The event loop runs in between, and an address that the limit cuts off is left out."""
+    steps = []
+
+    async def checkpoint() -> None:
+        steps.append(1)
+
+    header = b"To: a@b, " + b"x " * 500_000 + b"<c@d>\r\nSubject:\r\n\r\n"
+    found = await envelope.paced_envelope(header, checkpoint)
+    assert found == b'(NIL "" NIL NIL NIL ((NIL NIL "a" "b")) NIL NIL NIL NIL)'
+    assert len(steps) > 100
+
+
+async def test_a_slow_download_outlasts_every_deadline(
+    store: AsyncClient, node: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No call to the store stays open while the gateway waits for its client."""
+    message = SMALL + b"x" * (12 * MIB)
+    await store.append("alice", [message])
+    open_calls = []
+    download = bodies.Bodies.download
+
+    async def tracked(self: bodies.Bodies, *args: Any, **options: Any) -> AsyncIterator[bytes]:
+        open_calls.append(1)
+        async for chunk in download(self, *args, **options):
+            yield chunk
+        open_calls.pop()
+
+    flush, waited_with_open_call = Output.flush, []
+
+    async def checked_flush(self: Output) -> None:
+        waited_with_open_call.extend(open_calls)
+        await flush(self)
+
+    monkeypatch.setattr(bodies.Bodies, "download", tracked)
+    monkeypatch.setattr(Output, "flush", checked_flush)
+    async with imap_gateway.gateway(node) as port, connected(port) as talk:
+        await talk.ok("EXAMINE INBOX")
+        assert await literals(talk, "1 (BODY[] BINARY[])") == [(b"", message)] * 2
+    assert not waited_with_open_call
+
+
+async def test_the_write_timeout_counts_from_the_last_progress() -> None:
+    """A client that keeps reading is served, however long it takes. One that stops is dropped."""
+    ours, theirs = socket.socketpair()
+    ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    _, writer = await asyncio.open_connection(sock=ours)
+    out = Output(writer, timeout_s=0.5)
+    out.raw(bytes(MIB))
+    flushing = asyncio.create_task(out.flush())
+    with theirs:
+        for _ in range(20):
+            await asyncio.sleep(0.05)
+            theirs.recv(4096, socket.MSG_DONTWAIT)
+        assert not flushing.done()
+        with pytest.raises(TimeoutError):
+            await flushing
+        writer.transport.abort()
+
+
+async def test_message_global_has_an_envelope_in_rev2(
+    store: AsyncClient, port: int, talk: Talk
+) -> None:
+    """IMAP4rev1 clients see a basic part, although both share the index of the mailbox."""
+    await load(store, talk, part("8bit", SMALL, "message/global"))
+    basic = '* 1 FETCH (BODY ("message" "global" NIL NIL NIL "8bit" 20'
+    assert await talk.ok("FETCH 1 BODY") == [basic + "))"]
+    async with connected(port) as modern:
+        await modern.ok("ENABLE IMAP4rev2")
+        await modern.ok("SELECT INBOX")
+        [response] = await modern.ok("FETCH 1 BODY")
+        [with_section] = await modern.ok("FETCH 1 (BODY BODY.PEEK[1.TEXT])")
+    assert response.startswith(basic + ' (NIL "s" ')
+    assert response.endswith('"7bit" 6 1) 3))')
+    assert with_section.startswith(response[:-1])
+    assert await talk.ok("FETCH 1 BODY") == [basic + "))"]
+
+
+async def test_decoded_header_text_is_encoded_again(store: AsyncClient, talk: Talk) -> None:
+    """BODYSTRUCTURE has no raw line breaks or 8-bit text where the header had none."""
+    header = b"Content-Description: =?utf-8?q?=C3=A4?=\r\n"
+    await load(store, talk, header + part("7bit", b"", "a/b; name*=utf-8''x%01%22y"))
+    [response] = await talk.ok("FETCH 1 BODY")
+    assert '("name*" "utf-8\'\'x%01%22y") NIL "=?utf-8?b?w6Q=?="' in response
+
+
+async def test_a_field_name_cannot_break_the_response(store: AsyncClient, talk: Talk) -> None:
+    """The label quotes it, or the command is refused."""
+    await load(store, talk, SMALL)
+    [response] = await talk.ok('FETCH 1 BODY.PEEK[HEADER.FIELDS ("a)] \\"")]')
+    assert response == '* 1 FETCH (BODY[HEADER.FIELDS ("a)] \\"")] {2}\r\n\r\n)'
+    [response] = await talk("FETCH 1 BODY.PEEK[HEADER.FIELDS ({})]", b"a\r\n* BYE")
+    assert response.startswith("BAD")
+
+
+async def test_preview(store: AsyncClient, talk: Talk) -> None:
+    """It has at most 200 characters, and is an empty string for a message without text."""
+    text = part("8bit", "ä".encode() * 300, "text/plain; charset=utf-8")
+    await load(store, talk, text, in_base64(b"\1"))
+    assert await talk.ok("FETCH 1:2 (PREVIEW (LAZY))") == [
+        f"* 1 FETCH (PREVIEW {{400}}\r\n{'ä' * 200})",
+        '* 2 FETCH (PREVIEW "")',
+    ]
