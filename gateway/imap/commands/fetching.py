@@ -103,16 +103,20 @@ async def _send_table(
         await connection.out.drain()
 
 
-def _flags(connection: Connection, rising: list[int], listed: list[bytes]) -> list[bytes]:
-    """Flags of messages as this client has them. It is told of new keywords first."""
-    told = {each: flags.read(each) for each in set(listed)}
-    connection.tell_keywords(flag for each in told.values() for flag in each)
+def _flags(connection: Connection, rising: list[int], stored: list[bytes]) -> list[bytes]:
+    """Return the flag lists of messages as this client sees them, after announcing new keywords."""
+    names = {each: flags.read(each) for each in set(stored)}
+    connection.tell_keywords(flag for each in names.values() for flag in each)
+    spelled = {each: connection.spellings.spell(names[each]) for each in names}
+    plain = {each: f"({' '.join(spelled[each])})".encode() for each in names}
+    lists = [plain[each] for each in stored]
     recent = uids.common(connection.mailbox().recent, [(rising[0], rising[-1])] if rising else [])
-    with_recent = {each: f"({' '.join([*told[each], flags.RECENT])})".encode() for each in told}
-    for first, last in recent:
-        span = slice(bisect_left(rising, first), bisect_right(rising, last))
-        listed[span] = [with_recent[each] for each in listed[span]]
-    return listed
+    if recent:
+        marked = {each: f"({' '.join([*spelled[each], flags.RECENT])})".encode() for each in names}
+        for first, last in recent:
+            span = slice(bisect_left(rising, first), bisect_right(rising, last))
+            lists[span] = [marked[each] for each in stored[span]]
+    return lists
 
 
 class _Sender:

@@ -88,7 +88,7 @@ async def test_seen_is_reported_with_the_body(store: AsyncClient, talk: Talk) ->
         "* 1 FETCH (FLAGS (\\Seen) BODY[TEXT] {6}\r\ntext\r\n)"
     ]
     await talk.ok("ENABLE CONDSTORE")
-    [response] = await talk.ok("FETCH 2 BODY[TEXT]")
+    [response] = [each for each in await talk.ok("FETCH 2 BODY[TEXT]") if " FETCH " in each]
     [stored] = await talk.ok("FETCH 2 (FLAGS MODSEQ)")
     assert "\\Seen" in stored
     assert response == "* 2 FETCH (UID 2 BODY[TEXT] {6}\r\ntext\r\n " + stored.partition("(")[2]
