@@ -46,9 +46,9 @@ async def test_full_doors_for_imap_keep_no_mail_out(
         doors = await gateway.start()
         async with connected(int(doors["imap"].partition(":")[2]), "") as talk:
             assert await last_line(doors["imap"]) == b"* BYE [UNAVAILABLE] Too many connections"
-            assert await last_line(doors["lmtp"]) == b"421 4.4.2 nothing was said for too long"
+            assert await last_line(doors["lmtp"]) == b"421 4.4.2 timeout exceeded"
             await gateway.stop(0)
-            assert await talk.line() == "* BYE The server stops"
+            assert await talk.line() == "* BYE Server shutting down"
     refused = "mailraft_gateway_connections_refused_total"
     assert registry.get_sample_value(refused, {"door": "imap"}) == 1
 
@@ -56,10 +56,10 @@ async def test_full_doors_for_imap_keep_no_mail_out(
 async def test_rubbish_silence_and_a_huge_literal(node: str, port: int) -> None:
     """Each ends the connection."""
     address = f"127.0.0.1:{port}"
-    assert (await last_line(address, b"\xff\0?\r\n" * 30)).startswith(b"* BYE Too many commands")
+    assert (await last_line(address, b"\xff\0?\r\n" * 30)).startswith(b"* BYE Too many invalid commands")
     assert (await last_line(address, b"a LOGIN {10000000000+}\r\n")).startswith(b"* BYE [TOOBIG]")
     async with imap_gateway.gateway(node, ImapSettings(login_timeout_s=0.05)) as impatient:
-        assert await last_line(f"127.0.0.1:{impatient}") == b"* BYE Nobody logged in for too long"
+        assert await last_line(f"127.0.0.1:{impatient}") == b"* BYE Login timed out"
 
 
 async def test_a_gateway_without_nodes_is_not_ready(
