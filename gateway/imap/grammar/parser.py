@@ -1,4 +1,4 @@
-"""Commands from the words of a client."""
+"""Parses the pieces of a command into one of the dataclasses in `commands`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,13 @@ from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import fetch_items
 from mailraft.gateway.imap.grammar.notify import notify
 from mailraft.gateway.imap.grammar.scanner import TAG, Piece, Scanner
-from mailraft.gateway.imap.grammar.search import Key, search_key, take_charset
+from mailraft.gateway.imap.grammar.search import (
+    BAD_CHARSET,
+    BadCharsetError,
+    Key,
+    search_key,
+    take_charset,
+)
 
 # A longer command is parsed in a thread, because it may take tens of milliseconds.
 _INLINE_MAX_BYTES = 4_096
@@ -39,7 +45,7 @@ async def parse_paced(pieces: Sequence[Piece], utf8: bool = False) -> c.Command:
 
 
 def parse(pieces: Sequence[Piece], utf8: bool = False) -> c.Command:
-    """The command behind the tag, or BadError. utf8: names of mailboxes come as UTF-8."""
+    """Return the command after the tag, or raise BadError. utf8: mailbox names are UTF-8."""
     words = Scanner(pieces, utf8)
     words.expect(tag_of(pieces).upper().encode())
     words.space()
@@ -53,7 +59,7 @@ def parse(pieces: Sequence[Piece], utf8: bool = False) -> c.Command:
         words.space()
         command = _PARSERS[name](words)
     else:
-        raise BadError(f"There is no command {name}")
+        raise BadError(f"Unknown command {name}")
     words.end()
     return command
 
@@ -78,11 +84,11 @@ def _authenticate(words: Scanner) -> c.Command:
 
 
 def base64(line: bytes) -> bytes:
-    """What a client says while it logs in."""
+    """Decode a SASL response."""
     try:
         return binascii.a2b_base64(line, strict_mode=True)
     except binascii.Error:
-        raise BadError("That is not base64") from None
+        raise BadError("Invalid base64") from None
 
 
 def _enable(words: Scanner) -> c.Command:
@@ -106,7 +112,7 @@ def _select_option(words: Scanner) -> c.Resync | None:
     if option == "CONDSTORE":
         return None
     if option != "QRESYNC":
-        raise BadError(f"SELECT knows no {option}")
+        raise BadError(f"Unknown SELECT parameter {option}")
     words.expect(b" (")
     uid_validity = words.number()
     words.space()
@@ -129,7 +135,7 @@ def _create(words: Scanner) -> c.Command:
         uses = words.listed(words.flag, empty=True)
         words.expect(b")")
         if len(uses) > 1:
-            raise BadError("A mailbox has one use")
+            raise BadError("A mailbox can have only one special use")
         role = "".join(uses)
     return c.Create(mailbox, role)
 
@@ -181,7 +187,7 @@ def _status_items(words: Scanner) -> tuple[str, ...]:
     }
     items = words.listed(words.atom)
     if unknown := {*items} - known:
-        raise BadError(f"STATUS knows no {' '.join(unknown)}")
+        raise BadError(f"Unknown STATUS item {' '.join(unknown)}")
     return tuple(items)
 
 
@@ -198,7 +204,7 @@ def _append(words: Scanner) -> c.Command:
         words.space()
         messages.append(_appended(words))
     if not messages:
-        raise BadError("There is no message to append")
+        raise BadError("Missing message")
     return c.Append(mailbox, tuple(messages))
 
 
@@ -247,18 +253,17 @@ def _message_data(words: Scanner) -> tuple[Piece | str, bool]:
 
 def _search(words: Scanner, by_uid: bool) -> c.Command:
     returned, part = _search_returns(words)
-    if words.skip(b"CHARSET "):
-        take_charset(words)
-    return c.Search(by_uid, search_key(words), returned, partial=part)
+    key = _in_charset(words, returned) if words.skip(b"CHARSET ") else search_key(words)
+    return c.Search(by_uid, key, returned, partial=part)
 
 
 def _search_returns(words: Scanner) -> tuple[frozenset[str] | None, tuple[int, int] | None]:
-    """The words, and the range behind PARTIAL."""
+    """Return the result options and the range of PARTIAL."""
     if not words.skip(b"RETURN "):
         return None, None
     asked = dict(words.listed(lambda: _search_return(words), empty=True))
     if {"ALL", "PARTIAL"} <= {*asked}:
-        raise BadError("Either ALL or PARTIAL")
+        raise BadError("ALL and PARTIAL cannot be combined")
     words.space()
     return frozenset({*asked} - {"CONTEXT"} or {"ALL"}), asked.get("PARTIAL")
 
@@ -268,7 +273,7 @@ def _search_return(words: Scanner) -> tuple[str, tuple[int, int] | None]:
     if name in ("ALL", "COUNT", "MIN", "MAX", "SAVE", "UPDATE", "CONTEXT"):
         return name, None
     if name != "PARTIAL":
-        raise BadError(f"A search cannot return {name}")
+        raise BadError(f"Unknown RETURN option {name}")
     words.space()
     one = words.number()
     words.expect(b":")
@@ -286,7 +291,7 @@ def _cancel_update(words: Scanner) -> c.Command:
 
 
 def _set_quota(_: Scanner) -> c.Command:
-    raise NoError("Quotas are set by who runs this server", "NOPERM")
+    raise NoError("Only an administrator can set quotas", "NOPERM")
 
 
 def _sort(words: Scanner, by_uid: bool) -> c.Command:
@@ -300,23 +305,30 @@ def _sort(words: Scanner, by_uid: bool) -> c.Command:
             keys.append(reverse + word)
             reverse = ""
         else:
-            raise BadError(f"SORT knows no {word} here")
+            raise BadError(f"Unexpected sort key {word}")
     if not keys or reverse:
-        raise BadError("REVERSE is of a key")
+        raise BadError("REVERSE must be followed by a sort key")
     words.space()
-    return c.Search(by_uid, _in_charset(words), returned, tuple(keys), part)
+    return c.Search(by_uid, _in_charset(words, returned), returned, tuple(keys), part)
 
 
-def _in_charset(words: Scanner) -> Key:
-    """SORT and THREAD say the character set always, without a word before it."""
-    take_charset(words)
+def _in_charset(words: Scanner, returned: frozenset[str] | None = None) -> Key:
+    """Parse the name of a charset and the search keys that follow it."""
+    try:
+        take_charset(words)
+    except BadCharsetError:
+        if "SAVE" not in (returned or ()):
+            raise
+        # The handler has to run, because it must empty the saved result (RFC 5182 section 2.1).
+        words.skip_rest()
+        return BAD_CHARSET
     return search_key(words)
 
 
 def _thread(words: Scanner, by_uid: bool) -> c.Command:
     algorithm = words.atom()
     if algorithm not in ("REFERENCES", "REFS", "ORDEREDSUBJECT"):
-        raise BadError(f"THREAD knows no {algorithm}")
+        raise BadError(f"Unknown threading algorithm {algorithm}")
     words.space()
     return c.Thread(by_uid, algorithm, _in_charset(words))
 
@@ -333,7 +345,7 @@ def _fetch(words: Scanner, by_uid: bool) -> c.Command:
         vanished |= words.skip(b" VANISHED")
         words.expect(b")")
     if vanished and not by_uid:
-        raise BadError("VANISHED is of UID FETCH")
+        raise BadError("VANISHED requires UID FETCH")
     return c.Fetch(numbers, items, changed_since, vanished)
 
 

@@ -65,6 +65,12 @@ class Scanner:
             rest = self._line[self._at : self._at + 20].decode("ascii", "replace")
             raise BadError(f"Did not expect {rest!r} here")
 
+    def skip_rest(self) -> None:
+        """Skip the rest of the command, including its literals."""
+        self._piece = len(self._pieces) - 1
+        self._line = bytes(self._pieces[self._piece])
+        self._at = len(self._line)
+
     def peek(self, what: bytes) -> bool:
         """Whether this comes next, in any case."""
         return self._line[self._at : self._at + len(what)].upper() == what
@@ -215,7 +221,7 @@ class Scanner:
             clock = (int(found[2]), int(found[3]), min(int(found[4]), 59))
             return datetime(day.year, day.month, day.day, *clock, tzinfo=timezone(offset))
         except ValueError:
-            raise BadError("There is no such time") from None
+            raise BadError("Invalid time") from None
 
 
 def normalize_inbox(name: str) -> str:
@@ -228,13 +234,13 @@ def _decoded(raw: bytes) -> str:
     try:
         return raw.decode("utf-8")
     except UnicodeDecodeError:
-        raise BadError("Text has to be UTF-8") from None
+        raise BadError("Invalid UTF-8") from None
 
 
 def _number_or_star(raw: bytes) -> int:
     value = STAR if raw == b"*" else int(raw)
     if not value or (value >= STAR and raw != b"*"):
-        raise BadError("Numbers of messages are between 1 and 4294967295")
+        raise BadError("Message numbers must be between 1 and 4294967295")
     return value
 
 
@@ -245,4 +251,4 @@ def _date(text: str) -> date:
             return date(int(found[3]), _MONTHS.index(found[2].lower()) + 1, int(found[1]))
         except ValueError:
             pass
-    raise BadError(f"{text!r} is no date")
+    raise BadError(f"Invalid date {text!r}")
