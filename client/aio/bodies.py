@@ -110,7 +110,12 @@ class Bodies(Base):
         download.finish()
 
     async def upload(
-        self, account_id: str, data: bytes | BinaryIO, **args: Unpack[WriteArgs]
+        self,
+        account_id: str,
+        data: bytes | BinaryIO,
+        *,
+        for_request_id: bytes = b"",
+        **args: Unpack[WriteArgs],
     ) -> str:
         """Stores bytes, up to 50 MiB, for messages of this account. Returns their blob id.
 
@@ -119,10 +124,13 @@ class Bodies(Base):
         was, under the same request_id in another process too. The blob is for Recipient.blob_id
         and NewMessage.blob_id of this account, for 24 hours or as long as a message refers to it.
         deadline_s: of the whole, by default 300. Raises MessageTooLargeError, OverQuotaError.
+
+        for_request_id: of the delivery or append that will name the blob. A retry of a call that
+        has stored these bytes is then recognized even if the account is full by now.
         """
         await self._check_before_write(account_id, args)
         options = self._write_options(args, account_id)
-        upload = content.Upload(account_id, data, calls.request_id(args), options)
+        upload = content.Upload(account_id, data, calls.request_id(args), options, for_request_id)
         end_s = time.monotonic() + args.get("deadline_s", STREAM_DEADLINE_S)
         await self._transport.apart(upload.measure)
         while True:
@@ -187,4 +195,4 @@ class Bodies(Base):
         own: WriteArgs = {"request_id": following_id(first, number)}
         if "deadline_s" in args:
             own["deadline_s"] = args["deadline_s"]
-        return await self.upload(account_id, raw, **own)
+        return await self.upload(account_id, raw, for_request_id=first, **own)
