@@ -102,6 +102,7 @@ async def _append(connection: Connection, command: c.Append) -> str:
         keywords, deleted = flags.kept(each.flags)
         messages.append(NewMessage(keywords=keywords, internal_time=each.time, deleted=deleted))
     contents = await _read_contents(connection, command)
+    await connection.spellings.register(flag for each in command.messages for flag in each.flags)
     try:
         made = await _store(connection, target, messages, contents)
     except errors.MailboxNotFoundError:

@@ -1,0 +1,171 @@
+"""APPEND with MULTIAPPEND, CATENATE, BINARY, APPENDLIMIT, LITERAL+ and UTF8=ACCEPT."""
+
+from __future__ import annotations
+
+import asyncio
+import email
+import random
+import tracemalloc
+
+import pytest
+
+import imap_gateway
+from imap_talk import Talk, connected
+from mailraft.client import AsyncClient, Consistency
+from mailraft.gateway.imap import ImapSettings
+
+TEXT = b"Subject: one\r\n\r\ntext\r\n"
+
+
+async def stored(node: str) -> list[bytes]:
+    """Return the messages of alice's INBOX as the store has them, in the order of their UIDs."""
+    async with AsyncClient(node, insecure=True) as mail:
+        found = mail.iter_messages("alice", consistency=Consistency.LINEARIZABLE)
+        messages = sorted([each async for each in found], key=lambda m: m.memberships[0].uid)
+        return [await mail.fetch_body("alice", each.id) for each in messages]
+
+
+async def test_flags_and_date(talk: Talk) -> None:
+    """They are stored with the message, and the first second of 1970 is a date like any other."""
+    response = await talk('APPEND INBOX (\\Seen \\Deleted) " 1-Jan-1970 00:00:00 +0000" {}', TEXT)
+    assert response[-1].startswith("OK [APPENDUID ")
+    await talk.ok("SELECT INBOX")
+    [found] = await talk.ok("FETCH 1 (FLAGS INTERNALDATE)")
+    assert "\\Seen \\Deleted" in found
+    assert '"01-Jan-1970 00:00:00 +0000"' in found
+
+
+async def test_every_kind_of_literal(node: str, talk: Talk) -> None:
+    """A literal may be synchronizing, name the mailbox, or be wrapped in UTF8 (RFC 6855)."""
+    talk.send(b"a APPEND INBOX {%d}\r\n" % len(TEXT))
+    assert (await talk.line()).startswith("+ ")
+    talk.send(TEXT + b"\r\n")
+    assert (await talk.until("a"))[-1].startswith("OK")
+    await talk.ok("APPEND {} {}", b"inbox", TEXT)
+    await talk.ok("ENABLE UTF8=ACCEPT")
+    utf8 = "Subject: Grüße\r\n\r\n".encode()
+    await talk.ok("APPEND INBOX UTF8 (~{})", utf8)
+    await talk.ok("APPEND INBOX CATENATE (UTF8 (~{}) TEXT {})", utf8, b"more")
+    assert await stored(node) == [TEXT, TEXT, utf8, utf8 + b"more"]
+
+
+async def test_multiappend_is_atomic(node: str, talk: Talk) -> None:
+    """If one message is refused, none is stored (RFC 3502)."""
+    for rest, literal, code in (
+        ("{}", b"", "CANNOT"),
+        ("(\\Unknown) {}", TEXT, "CANNOT"),
+        ("CATENATE (URL {})", b"/INBOX/;UID=9", "BADURL"),
+    ):
+        assert (await talk("APPEND INBOX {} " + rest, TEXT, literal))[-1].startswith(f"NO [{code}")
+    assert (await talk("APPEND Missing {}", TEXT))[-1].startswith("NO [TRYCREATE]")
+    assert await stored(node) == []
+
+
+async def test_multiappend_of_mixed_sizes(node: str, talk: Talk) -> None:
+    """The order is kept, and small messages do not use up the account's 100 uploads."""
+    messages = [TEXT + b"%d" % number for number in range(120)]
+    messages[3:3] = [TEXT + letter * 900_000 for letter in (b"a", b"b", b"c", b"d", b"ee")]
+    assert " 1:125] " in (await talk("APPEND INBOX" + " {}" * 125, *messages))[-1]
+    assert await stored(node) == messages
+
+
+async def test_a_large_message_is_not_held_in_memory(talk: Talk) -> None:
+    """The peak includes the client and the node, which run in this process."""
+    line = b"0123456789" * 10_000 + b"\r\n"
+    tracemalloc.start()
+    try:
+        talk.send(b"a APPEND INBOX {%d+}\r\n%b" % (len(TEXT) + 240 * len(line), TEXT))
+        for _ in range(240):
+            talk.send(line)
+            await talk.writer.drain()
+        talk.send("\r\n")
+        assert (await talk.until("a"))[-1].startswith("OK")
+        assert tracemalloc.get_traced_memory()[1] < 120 * len(line)
+    finally:
+        tracemalloc.stop()
+
+
+async def test_a_slow_upload_runs_while_it_makes_progress(node: str) -> None:
+    """The idle timeout applies to each pause, not to the whole command."""
+    settings = ImapSettings(plain_login=True, idle_timeout_s=1.5)
+    async with imap_gateway.gateway(node, settings) as port, connected(port) as talk:
+        talk.send("a APPEND INBOX {20+}\r\n")
+        for _ in range(20):
+            await asyncio.sleep(0.1)
+            talk.send("x")
+        talk.send("\r\nb APPEND INBOX {20+}\r\nx")
+        assert (await talk.until("a"))[-1].startswith("OK")
+        assert (await talk.line()).startswith("* BYE")
+
+
+async def test_a_command_over_a_limit_keeps_its_connection(node: str) -> None:
+    """The data of its literals is discarded, and never executed."""
+    settings = ImapSettings(plain_login=True, message_max_bytes=1_000)
+    commands = b"x LOGOUT\r\n" * 30_000
+    async with imap_gateway.gateway(node, settings) as port, connected(port) as talk:
+        for command, literals, word in (
+            ("APPEND INBOX {1001}", (), "NO"),
+            ("APPEND INBOX {} {}", (commands, commands), "NO"),
+            ("APPEND INBOX {} {5}", (commands,), "NO"),
+            ("APPEND INBOX CATENATE (TEXT {} TEXT {})", (b"x" * 600,) * 2, "NO"),
+            ("SELECT {}", (commands,), "NO"),
+            ("SELECT " + "x" * 300_000, (), "BAD"),
+            ("RENAME " + "x" * 300_000 + " {}", (commands,), "BAD"),
+            ("RENAME {} " + "x" * 70_000, (b"a",), "BAD"),
+        ):
+            [response] = await talk(command, *literals)
+            assert response.startswith(f"{word} [TOOBIG]"), command[:50]
+            assert await talk.ok("NOOP") == []
+        await talk.ok("APPEND INBOX {}", b"x" * 1_000)
+    assert len(await stored(node)) == 1
+
+
+async def test_catenate(node: str, talk: Talk) -> None:
+    """URLs name sections and ranges, also relative to the selected mailbox, and set no flag."""
+    large = TEXT + b"0123456789\r\n" * 100_000
+    await talk.append("INBOX", TEXT, large)
+    await talk.ok("SELECT INBOX")
+    urls = {
+        "/inbox/;UID=1/;SECTION=HEADER.FIELDS%20(Subject)": b"Subject: one\r\n\r\n",
+        ";UID=1/;SECTION=TEXT/;PARTIAL=1.2": b"ex",
+        "/INBOX/;UID=1/;PARTIAL=999": b"",
+        "/INBOX/;UID=2": large,
+    }
+    await talk.ok("APPEND INBOX CATENATE (" + " ".join(f'URL "{url}"' for url in urls) + ")")
+    assert (await stored(node))[2] == b"".join(urls.values())
+    assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
+    for url in ("/INBOX;UIDVALIDITY=1/;UID=1", "/INBOX/;UID=1/;SECTION=7", "imap://x/INBOX/;UID=1"):
+        [response] = await talk(f'APPEND INBOX CATENATE (URL "{url}")')
+        assert response.startswith(f'NO [BADURL "{url}"]')
+    [response] = await talk("APPEND INBOX CATENATE (URL {})", b'x"]\r\n* BYE')
+    assert response.startswith('NO [BADURL ""]')
+
+
+@pytest.mark.parametrize(
+    ("prefix", "encoding"), [("", b"8bit"), ("~", b"base64"), ("~", b"quoted-printable")]
+)
+async def test_a_stray_nul_changes_nothing(
+    node: str, talk: Talk, prefix: str, encoding: bytes
+) -> None:
+    """A plain literal is never encoded, and a part is never encoded twice."""
+    message = b"Content-Transfer-Encoding: %b\r\n\r\nQUJD\r\n\0\r\n" % encoding
+    await talk.ok(f"APPEND INBOX {prefix}{{}}", message)
+    assert await stored(node) == [message]
+
+
+async def test_binary_parts_are_encoded_without_loss(node: str, talk: Talk) -> None:
+    """They are found at any depth, and everything around them is kept (RFC 3516)."""
+    binary = b"Content-Transfer-Encoding: binary\r\n\r\n"
+    bodies = [random.Random(1).randbytes(300_000), b"bare\nline feed\r", b"plain\r\n"]
+    start = b'Content-Type: multipart/mixed;\r\n boundary="b"\r\n\r\n--b\r\n\r\ntext\r\n--b\r\n'
+    end = b"\r\n--b2--\r\n--b\r\n" + binary + bodies[2] + b"\r\n--b--\r\nepilogue\r\n"
+    inner = b"Content-Type: message/rfc822\r\n\r\nContent-Type: multipart/mixed; boundary=b2\r\n"
+    parts = b"".join(b"\r\n--b2\r\n" + binary + body for body in bodies[:2])
+    await talk.ok("APPEND INBOX ~{}", start + inner + parts + end)
+    [message] = await stored(node)
+    assert message.startswith(start + inner)
+    assert message.endswith(end)
+    assert b"\0" not in message
+    leaves = [part for part in email.message_from_bytes(message).walk() if not part.is_multipart()]
+    assert [part.get_payload(decode=True) for part in leaves] == [b"text", *bodies]
+    assert [part["Content-Transfer-Encoding"] for part in leaves[1:3]] == ["base64"] * 2
