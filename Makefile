@@ -111,8 +111,8 @@ BENCH_OPTIONS = $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(ROWS)
 bench: $(VENV) ## run a measurement: NAME=which (without: a list), QUICK=1 to see that it works
 	@$(BIN)/python -m bench $(NAME) $(BENCH_OPTIONS)
 
-.PHONY: bulk compare failover imap imap-growth imap-idle imap-large imap-million import large load mailbox-size micro placement profile rehearse scale tradeoffs written
-bulk compare failover imap imap-growth imap-idle imap-large imap-million import large load mailbox-size micro placement profile rehearse scale tradeoffs written:
+.PHONY: bulk compare failover imap imap-growth imap-idle imap-large-messages imap-million import large load mailbox-size micro placement profile rehearse scale tradeoffs written
+bulk compare failover imap imap-growth imap-idle imap-large-messages imap-million import large load mailbox-size micro placement profile rehearse scale tradeoffs written:
 	@$(MAKE) bench NAME=$@
 
 .PHONY: bench-check

@@ -29,8 +29,8 @@ async def spell(client, *flags, account="alice"):
 
 async def test_the_first_spelling_is_kept(client):
     """Later spellings mean the same keyword, and system flags are left alone."""
-    await KeywordSpellings(client, "alice").register(["ToDo", "\\Seen", "plain", "TODO"])
-    await KeywordSpellings(client, "alice").register(["TODO", "Plain"])
+    await KeywordSpellings(client, "alice").register(["ToDo", "\\Seen", "plain", "toDO"])
+    await KeywordSpellings(client, "alice").register(["toDO", "Plain"])
     assert await spell(client, "todo", "plain", "\\Seen", "x") == ["ToDo", "plain", "\\Seen", "x"]
 
 
