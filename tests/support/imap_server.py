@@ -33,6 +33,7 @@ class Box:
     uid_validity: int = 7
     attributes: str = ""
     subscribed: bool = True
+    highest_modseq: int = 1
 
 
 @dataclass
@@ -85,7 +86,7 @@ class _Connection:
     def __init__(self, server: ImapServer, connection: socket.socket) -> None:
         self._server, self._socket = server, connection
         self._file = connection.makefile("rb")
-        self._box = Box()
+        self._box, self._condstore = Box(), False
 
     def close(self) -> None:
         self._file.close()
@@ -127,6 +128,10 @@ class _Connection:
         _, user, password = base64.b64decode(self._file.readline()).decode().split("\0")
         return "OK done" if (user, password) == ("ann@example.org", PASSWORD) else "NO wrong"
 
+    def _enable(self, extensions: str) -> None:
+        self._condstore = "CONDSTORE" in extensions
+        self._send(f"* ENABLED {extensions}")
+
     def _namespace(self, _: str) -> None:
         self._send(f"* NAMESPACE {self._server.namespaces}")
 
@@ -157,6 +162,8 @@ class _Connection:
         self._send(f"* {len(box.mails)} EXISTS")
         self._send(f"* OK [UIDVALIDITY {box.uid_validity}] ")
         self._send(f"* OK [UIDNEXT {max(box.mails, default=0) + 1}] ")
+        if self._condstore:
+            self._send(f"* OK [HIGHESTMODSEQ {box.highest_modseq}] ")
         return "OK [READ-ONLY] done"
 
     def _search(self, rest: str) -> None:

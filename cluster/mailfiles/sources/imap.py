@@ -161,6 +161,7 @@ class ImapServer:
             folder,
             uid_validity=int(status.get(b"UIDVALIDITY", 0)),
             uid_next=int(status.get(b"UIDNEXT", 0)),
+            highest_modseq=int(status.get(b"HIGHESTMODSEQ", 0)),
         )
         yield folder
         uid_next = folder.uid_next or UIDS_END
@@ -292,8 +293,9 @@ class ImapServer:
             except ClusterError:
                 self._drop()
                 raise
-        if name and name != self._selected:
             assert self._client  # it is connected
+            _enable_condstore(self._client)
+        if name and name != self._selected:
             self._selected = b""  # also if this fails
             self._status = imap_responses.examine(self._client, name)
             uid_validity = int(self._status.get(b"UIDVALIDITY", 0))
@@ -326,6 +328,17 @@ class ImapServer:
             raise SettingsError(f"{where} refuses {self._user}: {error}") from None
         except (OSError, IMAPClientError) as error:
             raise UnreachableError(f"cannot connect to {where}: {error}") from None
+
+
+def _enable_condstore(client: IMAPClient) -> None:
+    """A server need not report HIGHESTMODSEQ before this (RFC 7162 section 3.1)."""
+    try:
+        if client.has_capability("CONDSTORE") and client.has_capability("ENABLE"):
+            client.enable("CONDSTORE")
+    except IMAPClientAbortError:
+        raise
+    except IMAPClientError:
+        return  # The importer then derives the MODSEQ from the time, as it does for files.
 
 
 def _namespaces(client: IMAPClient) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:

@@ -85,3 +85,10 @@ def test_persistent_throttling_ends_the_import(delays: list[float]) -> None:
     with pytest.raises(UnreachableError, match="throttling"):
         download(server)
     assert sum(delays) <= imap_throttling.TOTAL_WAIT_MAX_S
+
+
+def test_highest_modseq_is_requested() -> None:
+    """The importer needs it to keep MODSEQ from going back for clients of the old server."""
+    boxes = {"INBOX": Box({2: Mail(b"two")}, highest_modseq=2**60)}
+    messages, _ = download(ImapServer(boxes, "IMAP4rev1 AUTH=PLAIN ENABLE CONDSTORE"))
+    assert [each.folder.highest_modseq for each, _ in messages] == [2**60]
