@@ -173,7 +173,7 @@ class Generator:
         return f"{self._one('', 'UID ')}SORT {self._return_options()}({keys}) UTF-8 {criteria}"
 
     def _thread(self) -> str:
-        algorithm = self._one("REFERENCES", "ORDEREDSUBJECT")
+        algorithm = self._one("REFERENCES", "REFS", "ORDEREDSUBJECT")
         prefix = "" if algorithm == "ORDEREDSUBJECT" else self._one("", "UID ")
         return f"{prefix}THREAD {algorithm} UTF-8 {self._one('ALL', 'UNSEEN')}"
 

@@ -137,6 +137,15 @@ INTENDED = (
         ),
     ),
     Difference(
+        "THREAD=REFS orders threads by their latest INTERNALDATE",
+        "draft-ietf-morg-inthread specifies that. Dovecot uses the latest Date header.",
+        lambda it: (
+            "THREAD REFS " in it.command
+            and it.key == ("THREAD",)
+            and sorted(map(repr, it.mailraft)) == sorted(map(repr, it.dovecot))
+        ),
+    ),
+    Difference(
         "SEARCH does not define the spelling of a keyword",
         "Dovecot keeps the first spelling that it sees, even in a search key.",
         lambda it: (
