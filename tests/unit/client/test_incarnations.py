@@ -9,13 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from mailraft.client import AsyncClient, Client, errors, incarnation_of
+from mailraft.client import Ack, AsyncClient, Client, Consistency, errors, incarnation_of
 from mailraft.client.aio.transport import Transport
 from mailraft.client.ids import request_ids
+from mailraft.node.server import NodeServer
 from mailraft.node.services.writing import incarnations as leader_checks
-from mailraft.v1 import error_pb2
+from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import feature_levels
 from node_at_level import node_at_level
+from three_nodes import all_up
 
 MAIL = b"Subject: hello\r\n\r\nbody\r\n"
 LARGE = MAIL + b"0123456789abcde\n" * 70_000
@@ -178,3 +180,29 @@ async def test_a_late_retry_of_a_deletion_spares_the_successor(mail: AsyncClient
     await mail.create_account("alice")
     await mail.delete_account("alice", request_id=request_id)
     assert await count(mail) == 0
+
+
+async def test_an_accepted_delivery_does_not_inherit_its_request_id(
+    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader does not answer early where only the reply shows that it must propose again."""
+    policy = cluster_pb2.LevelPolicy(allow_accepted=True)
+    monkeypatch.setattr(NodeServer, "policy", lambda _: policy)
+    request_id = request_ids.next()
+    await mail.deliver(MAIL, ["alice"], request_id=request_id)
+    await recreate(mail)
+    await mail.deliver(MAIL, ["alice"], request_id=request_id, ack=Ack.ACCEPTED)
+    assert await mail.wait_committed("alice", request_id)
+    assert await count(mail) == 1
+
+
+async def test_every_replica_serves_a_new_incarnation(tmp_path: Path) -> None:
+    """A follower that has not applied the creation yet catches up instead of denying it."""
+    async with all_up(tmp_path) as nodes, nodes.client() as mail, nodes.client() as reader:
+        await mail.create_account("alice")
+        for replica in (await mail.locate("alice")).shard.replicas:
+            incarnation = await recreate(mail)
+            account = await reader.for_incarnation("alice", incarnation).get_account(
+                "alice", consistency=Consistency.LOCAL, replica=replica.replica_id
+            )
+            assert account.incarnation == incarnation
