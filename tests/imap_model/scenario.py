@@ -287,7 +287,7 @@ class Scenario:
             mailbox.messages[uid].store("+", frozenset(["\\seen"]))
 
     async def _search(self, client: Client, *, racing: bool = False) -> None:
-        keys = {"ALL": "", "SEEN": "\\seen", "DELETED": DELETED, "KEYWORD TODO": "todo"}
+        keys = {"ALL": "", "SEEN": "\\seen", "DELETED": DELETED, "KEYWORD toDO": "todo"}
         if client.extension:
             keys["MODSEQ 1"] = ""
         key = self._random.choice(list(keys))

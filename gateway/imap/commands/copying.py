@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -110,6 +111,8 @@ async def _copy(transfer: _Transfer, ranges: uids.Ranges, by_uid: bool) -> str:
             raise NoError("Some of the messages were expunged", "EXPUNGEISSUED")
     except (MailraftError, NoError):
         await transfer.roll_back()
+        with suppress(MailraftError):  # The expunges let the client correct its command.
+            await transfer.connection.tell_news(expunges=True)
         raise
     return f"{transfer.response_code()} Copied" if transfer.new_uids else "No messages to copy"
 

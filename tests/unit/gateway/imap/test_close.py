@@ -1,0 +1,27 @@
+"""CLOSE (RFC 9051 section 6.4.1)."""
+
+from __future__ import annotations
+
+from imap_talk import Talk, connected
+
+MAIL = b"Subject: one\r\n\r\ntext\r\n"
+
+
+async def test_close_expunges_silently_unless_the_mailbox_is_read_only(talk: Talk) -> None:
+    """No mailbox is selected afterwards."""
+    await talk.append("INBOX", MAIL, flags="\\Deleted")
+    for command, left in (("EXAMINE", 1), ("SELECT", 0)):
+        await talk.ok(f"{command} INBOX")
+        assert await talk.ok("CLOSE") == []
+        assert await talk.ok("STATUS INBOX (MESSAGES)") == [f'* STATUS "INBOX" (MESSAGES {left})']
+        assert (await talk("CLOSE"))[-1].startswith("BAD")
+
+
+async def test_a_deleted_mailbox_can_be_closed(port: int, talk: Talk) -> None:
+    """The connection stays open."""
+    await talk.ok("CREATE Work")
+    await talk.ok("SELECT Work")
+    async with connected(port) as other:
+        await other.ok("DELETE Work")
+    await talk.ok("CLOSE")
+    await talk.ok("NOOP")

@@ -1,0 +1,89 @@
+"""Limits, error texts and the lifetime of IMAP connections."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+import imap_gateway
+from imap_talk import Talk, connected
+from mailraft.client import AsyncClient
+from mailraft.gateway.imap import ImapSettings
+from mailraft.gateway.imap.connection import Connection
+from mailraft.gateway.imap.errors import NoError
+from node_at_level import node_at_level
+
+
+@pytest.mark.parametrize("level", [3, 4])
+async def test_deleting_an_account_ends_its_connections(tmp_path: Path, level: int) -> None:
+    """Idle connections on every gateway get BYE, and the next account of that name is served."""
+    async with (
+        node_at_level(tmp_path, level) as node,
+        AsyncClient(node, insecure=True) as mail,
+        imap_gateway.gateway(node) as first,
+        imap_gateway.gateway(node) as second,
+    ):
+        await mail.create_account("alice")
+        async with connected(first) as quiet, connected(second) as idling:
+            idling.send("i IDLE\r\n")
+            await idling.line()
+            await mail.delete_account("alice", force=True)
+            await mail.create_account("alice")
+            for talk in (quiet, idling):
+                assert await talk.line() == "* BYE The account was deleted"
+                assert await talk.line() == ""
+        async with connected(first) as talk:
+            await talk.ok("SELECT INBOX")
+
+
+async def test_a_connection_cannot_reach_the_next_account_of_its_name(
+    node: str, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This holds even if the watch has not reported the deletion yet."""
+    monkeypatch.setattr(Connection, "account_deleted", lambda _: None)
+    async with connected(port) as talk, AsyncClient(node, insecure=True) as mail:
+        await mail.delete_account("alice", force=True)
+        await mail.create_account("alice")
+        assert await talk("SELECT INBOX") == ["* BYE The account was deleted"]
+
+
+@pytest.mark.parametrize("setting", ["connections_per_user_max", "connections_per_address_max"])
+async def test_a_login_over_a_limit_is_refused_until_a_connection_ends(
+    node: str, setting: str
+) -> None:
+    """The refused connection stays open."""
+    async with (
+        imap_gateway.gateway(node, ImapSettings(plain_login=True, **{setting: 1})) as port,
+        connected(port) as first,
+        connected(port, "") as second,
+    ):
+        login = f"LOGIN alice {imap_gateway.PASSWORD}"
+        assert (await second(login))[-1].startswith("NO [LIMIT]")
+        await first("LOGOUT")
+        while await first.line():
+            pass
+        await second.ok(login)
+
+
+async def test_connections_without_a_login_are_limited_per_address(node: str) -> None:
+    """One host cannot occupy the whole gateway without a password."""
+    settings = ImapSettings(plain_login=True, connections_per_address_max=1)
+    async with imap_gateway.gateway(node, settings) as port, connected(port, ""):
+        refused = Talk(*await asyncio.open_connection("127.0.0.1", port))
+        assert (await refused.line()).startswith("* BYE [LIMIT]")
+        refused.writer.close()
+
+
+@pytest.mark.parametrize(
+    ("text", "code", "expected"),
+    [
+        ("no\r\n* BYE\0\x1b\u00e4", "", "no * BYE???"),
+        ("[ALERT] call us", "", "Error: [ALERT] call us"),
+        ("no flag {5}", "X]\r\n", "[X???] no flag {5}."),
+    ],
+)
+def test_client_input_stays_text_in_an_error(text: str, code: str, expected: str) -> None:
+    """It cannot add a line, a response code or a literal."""
+    assert NoError(text, code).response_text() == expected

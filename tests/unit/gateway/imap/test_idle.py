@@ -1,0 +1,57 @@
+"""IDLE (RFC 9051 section 6.3.13)."""
+
+from __future__ import annotations
+
+import asyncio
+
+import imap_gateway
+from doors import open_door
+from imap_talk import Talk, connected
+from mailraft.client import AsyncClient
+from mailraft.gateway.imap import ImapServer, ImapSettings
+
+MAIL = b"Subject: one\r\n\r\ntext\r\n"
+
+
+async def start_idle(talk: Talk) -> None:
+    """Send IDLE and wait for the continuation request."""
+    talk.send("i IDLE\r\n")
+    assert (await talk.line()).startswith("+")
+
+
+async def test_changes_arrive_until_done(port: int, talk: Talk) -> None:
+    """Any other line ends IDLE with BAD."""
+    await talk.ok("SELECT INBOX")
+    await start_idle(talk)
+    async with connected(port) as other:
+        await other.append("INBOX", MAIL)
+    assert await talk.line() == "* 1 EXISTS"
+    talk.send("done\r\n")
+    assert (await talk.until("i"))[-1].startswith("OK")
+    await start_idle(talk)
+    talk.send("x NOOP\r\n")
+    assert (await talk.until("i"))[-1].startswith("BAD")
+
+
+async def test_a_bye_during_idle_leaves_no_read_pending(node: str) -> None:
+    """The listener reads the stream again when it closes the connection."""
+    outcome: asyncio.Future[bytes] = asyncio.Future()
+    async with AsyncClient(node, insecure=True) as mail:
+        server = ImapServer(mail, imap_gateway.OnePassword(mail), ImapSettings(plain_login=True))
+
+        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            await server.serve(reader, writer)
+            try:
+                outcome.set_result(await reader.read())
+            except RuntimeError as error:
+                outcome.set_exception(error)
+
+        work = await mail.create_mailbox("alice", "Work")
+        async with open_door(serve) as port:
+            async with connected(port) as talk:
+                await talk.ok("SELECT Work")
+                await start_idle(talk)
+                await mail.delete_mailbox("alice", work.id)
+                assert (await talk.line()).startswith("* BYE")
+            assert await outcome == b""
+        await server.close()

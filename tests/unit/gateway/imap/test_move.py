@@ -1,0 +1,61 @@
+"""MOVE (RFC 6851)."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+import imap_gateway
+from imap_talk import Talk, connected
+from mailraft.client import AsyncClient
+from node_at_level import node_at_level
+
+MAIL = b"Subject: one\r\n\r\ntext\r\n"
+
+
+async def test_copyuid_precedes_the_expunges(talk: Talk) -> None:
+    """With QRESYNC, the tagged response carries the new HIGHESTMODSEQ (section 4.4)."""
+    await talk.append("INBOX", MAIL, MAIL)
+    await talk.ok("CREATE Work")
+    await talk.ok("ENABLE QRESYNC")
+    await talk.ok("SELECT INBOX")
+    code, vanished, tagged = await talk("UID MOVE 2 Work")
+    assert re.match(r"\* OK \[COPYUID \d+ 2 1\]", code)
+    assert vanished == "* VANISHED 2"
+    [status] = await talk.ok("STATUS INBOX (HIGHESTMODSEQ)")
+    assert tagged.startswith(f"OK [{status.split('(')[1].rstrip(')')}]")
+
+
+async def test_a_move_within_a_mailbox_assigns_new_uids(talk: Talk) -> None:
+    """The number of messages stays the same."""
+    await talk.append("INBOX", MAIL, MAIL)
+    await talk.ok("SELECT INBOX")
+    await talk.ok("MOVE 1 INBOX")
+    assert await talk.ok("UID SEARCH ALL") == ["* SEARCH 2 3"]
+
+
+@pytest.mark.parametrize(("level", "new_uids"), [(3, "2,1"), (4, "2:3")])
+async def test_a_move_to_a_mailbox_that_holds_the_message_loses_nothing(
+    tmp_path: Path, level: int, new_uids: str
+) -> None:
+    r"""COPYUID pairs correspond, and a \Deleted flag in the target does not destroy the mail."""
+    async with (
+        node_at_level(tmp_path, level) as node,
+        AsyncClient(node, insecure=True) as mail,
+        imap_gateway.gateway(node) as port,
+    ):
+        await mail.create_account("alice")
+        work = await mail.create_mailbox("alice", "Work")
+        _, second = await mail.append("alice", [MAIL, MAIL + b"more\r\n"])
+        await mail.copy_messages("alice", [second.message_id], work.id)
+        async with connected(port) as talk:
+            await talk.ok("SELECT Work")
+            await talk.ok("STORE 1 +FLAGS (\\Deleted)")
+            await talk.ok("SELECT INBOX")
+            assert (await talk.ok("MOVE 1:2 Work"))[0].endswith(f" 1:2 {new_uids}] Moved")
+            await talk.ok("SELECT Work")
+            await talk.ok("EXPUNGE")
+            assert await talk.ok("SEARCH BODY more") != ["* SEARCH"]
+            assert await talk.ok("SEARCH ALL") == ["* SEARCH 1 2"]

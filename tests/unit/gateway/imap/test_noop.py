@@ -1,0 +1,30 @@
+"""NOOP (RFC 9051 section 6.1.2), and the updates that other commands send."""
+
+from __future__ import annotations
+
+from imap_talk import Talk, connected
+
+MAIL = b"Subject: one\r\n\r\ntext\r\n"
+
+
+async def test_noop_sends_what_fetch_had_to_hold_back(port: int, talk: Talk) -> None:
+    """FETCH sends no EXPUNGE, and sends unsolicited flags after the requested response."""
+    await talk.append("INBOX", MAIL, MAIL, MAIL)
+    await talk.ok("SELECT INBOX")
+    async with connected(port) as other:
+        await other.ok("SELECT INBOX")
+        await other.ok("STORE 1:2 +FLAGS (\\Deleted)")
+        await other.ok("UID EXPUNGE 1")
+    assert await talk.ok("FETCH 3 UID") == ["* 3 FETCH (UID 3)", "* 2 FETCH (FLAGS (\\Deleted))"]
+    assert await talk.ok("NOOP") == ["* 1 EXPUNGE"]
+    assert await talk.ok("NOOP") == []
+
+
+async def test_older_flags_do_not_follow_newer_ones(port: int, talk: Talk) -> None:
+    r"""A pending update would take back the \Seen flag that the FETCH has just set."""
+    await talk.append("INBOX", MAIL)
+    await talk.ok("SELECT INBOX")
+    async with connected(port) as other:
+        await other.ok("SELECT INBOX")
+        await other.ok("STORE 1 +FLAGS (\\Flagged)")
+    assert "FLAGS (\\Flagged \\Seen)" in (await talk.ok("FETCH 1 BODY[]"))[-1]

@@ -1,0 +1,66 @@
+"""NOTIFY (RFC 5465)."""
+
+from __future__ import annotations
+
+import re
+
+from imap_talk import Talk, connected
+
+MAIL = b"Subject: one\r\n\r\ntext\r\n"
+
+
+async def test_invalid_combinations_are_rejected(talk: Talk) -> None:
+    """Sections 5, 6.1 and 8 forbid them."""
+    for groups in (
+        "(selected (MessageNew))",
+        "(selected (FlagChange))",
+        "(selected (MailboxName))",
+        "(selected NONE) (selected-delayed NONE)",
+        "(personal (MessageNew (UID) MessageExpunge))",
+    ):
+        assert (await talk(f"NOTIFY SET {groups}"))[-1].startswith("BAD"), groups
+
+
+async def test_the_events_of_all_matching_groups_apply(port: int, talk: Talk) -> None:
+    """With CONDSTORE, STATUS includes HIGHESTMODSEQ (sections 6 and 5.2)."""
+    await talk.ok("CREATE Work")
+    await talk.ok("ENABLE CONDSTORE")
+    await talk.ok(
+        "NOTIFY SET (personal (SubscriptionChange)) (mailboxes Work (MessageNew MessageExpunge))"
+    )
+    async with connected(port) as other:
+        await other.append("Work", MAIL)
+        assert re.match(r'\* STATUS "Work" \(MESSAGES 1 .*HIGHESTMODSEQ', await talk.line())
+        await other.ok("SUBSCRIBE Work")
+        assert await talk.line() == '* LIST (\\Subscribed) "/" "Work"'
+        await other.ok("SUBSCRIBE Missing")
+        assert await talk.line() == '* LIST (\\NonExistent \\Subscribed) "/" "Missing"'
+
+
+async def test_name_events_cover_the_parent_but_not_renamed_children(port: int, talk: Talk) -> None:
+    """Section 5.4 defines which mailboxes are affected."""
+    await talk.ok("CREATE Work")
+    await talk.ok("NOTIFY SET (personal (MailboxName))")
+    async with connected(port) as other:
+        await other.ok("CREATE Work/2026")
+        assert await talk.line() == '* LIST () "/" "Work/2026"'
+        assert await talk.line() == '* LIST (\\HasChildren) "/" "Work"'
+        await other.ok("RENAME Work Old")
+        assert await talk.line() == '* LIST () "/" "Old" ("OLDNAME" ("Work"))'
+        await other.ok("DELETE Old/2026")
+        assert await talk.line() == '* LIST (\\NonExistent) "/" "Old/2026"'
+
+
+async def test_delayed_expunges_lower_the_highest_modseq(port: int, talk: Talk) -> None:
+    """SELECTED-DELAYED holds an expunge back until a command allows it (section 6.1.2)."""
+    await talk.append("INBOX", MAIL, MAIL, flags="\\Deleted")
+    await talk.ok("ENABLE QRESYNC")
+    [highest] = [line for line in await talk.ok("SELECT INBOX") if "HIGHESTMODSEQ" in line]
+    await talk.ok("NOTIFY SET (selected-delayed (MessageNew MessageExpunge FlagChange))")
+    async with connected(port) as other:
+        await other.ok("SELECT INBOX")
+        await other.ok("UID EXPUNGE 1")
+        await other.ok("UID STORE 2 FLAGS (\\Seen)")
+    assert (await talk.line()).startswith("* 2 FETCH (UID 2 FLAGS (\\Seen) MODSEQ")
+    assert await talk.line() == highest
+    assert "* VANISHED 1" in await talk.ok("NOOP")

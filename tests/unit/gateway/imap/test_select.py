@@ -1,0 +1,63 @@
+"""SELECT and EXAMINE (RFC 9051 sections 6.3.2 and 6.3.3, RFC 7162 section 3.2.5)."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+import imap_gateway
+from imap_talk import Talk, connected
+from mailraft.wire import limits
+
+MAIL = b"Subject: one\r\n\r\ntext\r\n"
+
+
+async def test_a_failed_select_closes_the_previous_mailbox(talk: Talk) -> None:
+    """The connection returns to the authenticated state."""
+    assert (await talk("SELECT INBOX"))[-1].startswith("OK [READ-WRITE]")
+    assert (await talk("EXAMINE INBOX"))[-1].startswith("OK [READ-ONLY]")
+    closed, tagged = await talk("SELECT Missing")
+    assert closed.startswith("* OK [CLOSED]")
+    assert tagged.startswith("NO [NONEXISTENT]")
+    assert (await talk("FETCH 1:* FLAGS"))[-1].startswith("BAD")
+
+
+async def test_qresync_reports_changes_of_the_known_uids(talk: Talk) -> None:
+    """It reports nothing if the UIDVALIDITY differs."""
+    await talk.append("INBOX", *[MAIL] * 4)
+    await talk.ok("ENABLE QRESYNC")
+    opened = " ".join(await talk.ok("SELECT INBOX"))
+    [validity], [modseq] = (re.findall(rf"{name} (\d+)", opened) for name in ("VALIDITY", "MODSEQ"))
+    await talk.ok("STORE 1:* +FLAGS (\\Deleted)")
+    await talk.ok("UID EXPUNGE 1,3")
+
+    async def changes(parameters: str) -> list[str]:
+        lines = await talk.ok(f"SELECT INBOX (QRESYNC ({parameters}))")
+        return [line.split(" FLAGS")[0] for line in lines if re.search("VANISHED|FETCH", line)]
+
+    assert await changes(f"{validity} {modseq} 1:2") == [
+        "* VANISHED (EARLIER) 1",
+        "* 1 FETCH (UID 2",
+    ]
+    assert len(await changes(f"{validity} {modseq}")) == 3
+    assert await changes(f"{int(validity) + 1} {modseq}") == []
+
+
+@pytest.mark.parametrize("command", ["UID SEARCH MODSEQ 1", "UID FETCH 1:* FLAGS (CHANGEDSINCE 0)"])
+async def test_a_listing_from_modseq_zero_does_not_corrupt_the_index(
+    node: str, port: int, talk: Talk, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    """Such a listing has no expunges, so later sessions would see the expunged messages."""
+    await talk.append("INBOX", *[MAIL] * 6)
+    await talk.ok("SELECT INBOX")
+    await talk.ok("FETCH 1:* FLAGS")
+    async with imap_gateway.gateway(node) as other_port, connected(other_port) as other:
+        await other.ok("SELECT INBOX")
+        for uid in range(1, 6):
+            await other.ok(f"UID STORE {uid} +FLAGS (\\Deleted)")
+            await other.ok("EXPUNGE")
+    monkeypatch.setattr(limits, "PAGE_SIZE_MAX", 2)
+    await talk.ok(command)
+    async with connected(port) as later:
+        assert "* 1 EXISTS" in await later.ok("SELECT INBOX")

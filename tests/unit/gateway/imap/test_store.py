@@ -1,0 +1,85 @@
+"""STORE (RFC 9051 section 6.4.6, RFC 7162 section 3.1.3)."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+import imap_gateway
+from imap_talk import Talk, connected
+
+MAIL = b"Subject: one\r\n\r\ntext\r\n"
+
+
+async def test_flags_are_added_removed_and_replaced(talk: Talk) -> None:
+    """Each form responds with the resulting flags, unless it is silent."""
+    await talk.append("INBOX", MAIL)
+    await talk.ok("SELECT INBOX")
+    assert await talk.ok("STORE 1 +FLAGS (\\Seen)") == ["* 1 FETCH (FLAGS (\\Seen))"]
+    assert await talk.ok("UID STORE 1 FLAGS (\\Draft)") == ["* 1 FETCH (UID 1 FLAGS (\\Draft))"]
+    assert await talk.ok("STORE 1 -FLAGS.SILENT (\\Draft)") == []
+    assert await talk.ok("FETCH 1 FLAGS") == ["* 1 FETCH (FLAGS ())"]
+    assert (await talk("STORE 2 +FLAGS (\\Seen)"))[-1].startswith("BAD")
+    await talk.ok("EXAMINE INBOX")
+    assert (await talk("STORE 1 +FLAGS (\\Seen)"))[-1].startswith("NO [READ-ONLY]")
+
+
+@pytest.mark.parametrize(
+    "command", ["STORE 3 +FLAGS (\\Seen)", "FETCH 3 BODY[]", "SEARCH MODSEQ 1"]
+)
+async def test_a_modseq_above_an_unsent_expunge_is_corrected(
+    port: int, talk: Talk, command: str
+) -> None:
+    """A client that resynchronizes from the last HIGHESTMODSEQ still learns of the expunge."""
+    await talk.append("INBOX", MAIL, MAIL, MAIL)
+    await talk.ok("ENABLE QRESYNC")
+    opened = " ".join(await talk.ok("SELECT INBOX"))
+    [validity], [before] = (re.findall(rf"{name} (\d+)", opened) for name in ("VALIDITY", "MODSEQ"))
+    async with connected(port) as other:
+        await other.ok("SELECT INBOX")
+        await other.ok("STORE 1 +FLAGS (\\Deleted)")
+        await other.ok("EXPUNGE")
+        await other.ok("STORE 1 +FLAGS (\\Flagged)")
+    lines = await talk.ok(command)
+    assert not any("VANISHED" in line for line in lines)
+    assert lines[-1].startswith(f"* OK [HIGHESTMODSEQ {before}]")
+    assert "* VANISHED (EARLIER) 1" in await talk.ok(
+        f"SELECT INBOX (QRESYNC ({validity} {before}))"
+    )
+
+
+@pytest.mark.parametrize("condition", ["", "(UNCHANGEDSINCE 99999999) "])
+async def test_a_silent_store_reports_changes_of_others(
+    port: int, talk: Talk, condition: str
+) -> None:
+    """The client cannot compute flags that another session has set."""
+    await talk.append("INBOX", MAIL)
+    await talk.ok("SELECT INBOX")
+    async with connected(port) as other:
+        await other.ok("SELECT INBOX")
+        await other.ok("STORE 1 +FLAGS (\\Flagged)")
+    lines = await talk.ok(f"STORE 1 {condition}+FLAGS.SILENT (\\Seen)")
+    assert "FLAGS (\\Flagged \\Seen)" in lines[-1]
+
+
+async def test_a_failed_condition_names_the_messages(talk: Talk) -> None:
+    """MODIFIED holds sequence numbers for STORE and UIDs for UID STORE."""
+    await talk.append("INBOX", MAIL, MAIL, flags="\\Deleted")
+    await talk.ok("SELECT INBOX")
+    await talk.ok("UID EXPUNGE 1")
+    for prefix, number in (("", 1), ("UID ", 2)):
+        lines = await talk(f"{prefix}STORE 1:* (UNCHANGEDSINCE 0) +FLAGS (\\Seen)")
+        assert lines[-1].startswith(f"OK [MODIFIED {number}]")
+    assert await talk.ok("SEARCH SEEN") == ["* SEARCH"]
+
+
+async def test_keywords_keep_their_first_spelling(node: str, talk: Talk) -> None:
+    """All gateways show the same spelling, and compare keywords without regard to case."""
+    await talk.append("INBOX", MAIL, MAIL)
+    await talk.ok("SELECT INBOX")
+    async with imap_gateway.gateway(node) as port, connected(port) as other:
+        await other.ok("SELECT INBOX")
+        assert (await talk.ok("STORE 1 +FLAGS (ToDo)"))[-1] == "* 1 FETCH (FLAGS (ToDo))"
+        assert "* 2 FETCH (FLAGS (ToDo))" in await other.ok("STORE 2 +FLAGS (toDO)")
+        assert "* 1 FETCH (FLAGS ())" in await other.ok("STORE 1 -FLAGS (todo)")
