@@ -14,7 +14,7 @@ from mailraft.gateway.imap.mailbox.recent import Recent
 from mailraft.gateway.imap.mailbox.selected import KEYWORDS_MAX, Selected
 from mailraft.gateway.imap.search.updates import Updates
 from mailraft.gateway.keywords import KeywordSpellings
-from mailraft.gateway.pacing import paced
+from mailraft.gateway.pacing import Pacer, paced
 from mailraft.v1 import change_pb2
 
 
@@ -95,6 +95,7 @@ class MailboxSession:
         selected = self.mailbox()
         news = await selected.news(self.mail)
         await self.announce_keywords()
+        pacer = Pacer()  # Each step takes milliseconds in a large mailbox with many UID gaps.
         selected.gone = uids.added(selected.gone, news.vanished)
         async for change in paced(news.changed):
             selected.pending_flags[change.uid] = change
@@ -102,9 +103,11 @@ class MailboxSession:
             await self._send_expunges()
         if not selected.gone:
             selected.expunges_modseq = selected.modseq
+        await pacer.checkpoint()
         if news.arrived:
             selected.map.add(news.arrived)
             self.out.untagged(f"{len(selected.map)} EXISTS")
+        await pacer.checkpoint()
         self.tell_recent(news.arrived)
         selected.pending_arrivals = uids.added(selected.pending_arrivals, news.arrived)
         if not self._defer_fetch_responses:

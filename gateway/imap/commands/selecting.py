@@ -13,7 +13,7 @@ from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import folders, opening, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
-from mailraft.gateway.pacing import paced
+from mailraft.gateway.pacing import Pacer, paced
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
@@ -32,8 +32,11 @@ async def _select(connection: Connection, command: c.Select) -> str:
     mailbox = await folders.find(mail, account, command.mailbox)
     index = connection.shared.indexes.of(account, mailbox, connection.incarnation)
     selected = Selected(account, mailbox, index, command.read_only)
+    pacer = Pacer()
     ranges, first_unseen = await opening.read(mail, selected, mailbox)
+    await pacer.checkpoint()
     selected.map = uids.UidMap(ranges)
+    await pacer.checkpoint()
     selected.met_keywords = connection.shared.keywords.setdefault(
         (connection.incarnation, selected.key), set()
     )

@@ -34,6 +34,8 @@ def of(uids: Iterable[int]) -> Ranges:
 
 def added(ranges: Ranges, more: Ranges) -> Ranges:
     """What is in either; quick where the second has nothing new but at the end."""
+    if not ranges or not more:
+        return [*ranges, *more]
     new = without(more, common(ranges, more))
     at = bisect_left(ranges, new[0][0] - 1, key=_LAST) if new else len(ranges)
     return ranges[:at] + joined([*ranges[at:], *new])
@@ -162,7 +164,19 @@ class UidMap:
 
     def numbers(self, ranges: Ranges) -> Ranges:
         """The sequence numbers of UIDs that are all there."""
-        return joined((self.number(first), self.number(last)) for first, last in ranges)
+        found: Ranges = []
+        lasts, before, at = self._lasts, self._before, 0
+        begin, end = 1, 0
+        for first, last in ranges:
+            if lasts[at] < last:
+                at = at + 1 if lasts[at + 1] >= last else bisect_left(lasts, last, at)
+            offset = before[at + 1] - lasts[at]
+            if first + offset != end + 1:
+                if end:
+                    found.append((begin, end))
+                begin = first + offset
+            end = last + offset
+        return [*found, (begin, end)] if end else []
 
     def each_number(self, rising: Sequence[int]) -> Sequence[int]:
         """The same one by one."""
