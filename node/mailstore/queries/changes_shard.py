@@ -80,7 +80,9 @@ def _first_since(
     of the last, so steps back grow; then the last of them is halved.
     """
     # After a jump of the MODSEQ there are still change records below trimmed_modseq.
-    low, high, step = 1, account.modseq + 1, 1
+    high, step = account.modseq + 1, 1
+    oldest, _ = next(view.scan(keys.change(prefix), keys.change(prefix, high)), (b"", b""))
+    low = int(keys.U64.unpack(oldest[-8:])[0]) if oldest else high
     while low < high:
         middle = max(low, high - step) if step else (low + high) // 2
         key, value = next(
