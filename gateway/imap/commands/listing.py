@@ -39,7 +39,9 @@ async def _list(connection: Connection, command: c.ListMailboxes) -> str:
     listed = {path async for path in paced(selected) if patterns.match(path)}
     # A superior stands in for the selected names that the patterns do not reach.
     superiors = await _superiors(selected - listed)
-    if not recursive and not command.old:
+    if command.old and not command.patterns[0].endswith("%"):
+        superiors = set()  # RFC 3501 section 6.3.9 makes this exception only for "%".
+    elif not recursive and not command.old:
         # A stored name may contain the separator. Clients that descend level by level find such a
         # mailbox only through a placeholder.
         superiors = set() if command.selection else superiors - selected

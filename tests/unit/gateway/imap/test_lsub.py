@@ -10,6 +10,7 @@ async def test_unsubscribed_superior(talk: Talk) -> None:
     await talk.ok("SUBSCRIBE a/b/c")
     assert await talk.ok('LSUB "" *') == ['* LSUB () "/" "a/b/c"']
     assert await talk.ok("LSUB a/ %") == ['* LSUB (\\Noselect) "/" "a/b"']
+    assert await talk.ok('LSUB "" a/b') == []
     await talk.ok("SUBSCRIBE a/b")
     assert await talk.ok("LSUB a/ %") == ['* LSUB () "/" "a/b"']
 
