@@ -151,6 +151,15 @@ async def test_saved_results(inbox: Talk) -> None:
         assert await search(inbox, "$") == [4]
 
 
+async def test_an_unsupported_charset_empties_the_saved_result(inbox: Talk) -> None:
+    """NO [BADCHARSET] empties $ only if the command has SAVE (RFC 5182 section 2.1)."""
+    await inbox.ok("SEARCH RETURN (SAVE) 4")
+    for options, saved in (("ALL", [4]), ("SAVE", [])):
+        *_, status = await inbox(f"SEARCH RETURN ({options}) CHARSET KOI8-R TEXT {{}}", b"\xf0")
+        assert status.startswith("NO [BADCHARSET")
+        assert await search(inbox, "$") == saved
+
+
 async def test_intervals(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
     """OLDER and YOUNGER include their bound, and an update context follows the clock."""
     now_s = 1_767_225_600 + 60
