@@ -13,8 +13,13 @@ DEADLINE_S = 120.0
 _TAG = b"bench7"
 
 
+def _tail(data: bytes | bytearray) -> bytes:
+    """Return the last line, which COPYUID can make long, and 2,000 bytes before it."""
+    return bytes(data[max(data.rfind(b"\r\n", 0, -2) - 2_000, 0) :])
+
+
 class Program:
-    """One connection, logged in. tls: after STARTTLS."""
+    """One connection. It uses STARTTLS if `tls` is given, and logs in if `account` is not empty."""
 
     def __init__(self, address: str, account: str, tls: ssl.SSLContext | None = None) -> None:
         host, port = split_address(address)
@@ -24,7 +29,8 @@ class Program:
         if tls is not None:
             self.ask("STARTTLS")
             self._socket = tls.wrap_socket(self._socket, server_hostname=host)
-        self.ask(f"LOGIN {account} {PASSWORD}")
+        if account:
+            self.ask(f"LOGIN {account} {PASSWORD}")
 
     def send(self, command: str, *literals: bytes) -> None:
         behind = b"".join(b" {%d+}\r\n%b" % (len(each), each) for each in literals)
@@ -33,7 +39,7 @@ class Program:
     def until(self, words: bytes) -> bytes:
         """All that comes, up to the end of a line with these words."""
         found = bytearray()
-        while not (found.endswith(b"\r\n") and words in found[-2_000:]):
+        while not (found.endswith(b"\r\n") and words in _tail(found)):
             some = self._socket.recv(1 << 16)
             if not some:
                 raise ConnectionError(bytes(found[-200:]))
@@ -42,14 +48,19 @@ class Program:
 
     def answer(self) -> bytes:
         """Raises ValueError unless it is OK."""
-        found = self.until(_TAG)
-        if _TAG + b" OK" not in found[-2_000:]:
+        found = self.until(_TAG + b" ")
+        if _TAG + b" OK" not in _tail(found):
             raise ValueError(found[-200:])
         return found
 
     def ask(self, command: str, *literals: bytes) -> bytes:
         self.send(command, *literals)
         return self.answer()
+
+    def ask_any(self, command: str) -> bytes:
+        """Return the response, whether its status is OK, NO or BAD."""
+        self.send(command)
+        return self.until(_TAG + b" ")
 
     def took_ms(self, command: str, *literals: bytes) -> float:
         began_s = time.perf_counter()
