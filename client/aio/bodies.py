@@ -66,16 +66,20 @@ class Bodies(Base):
         *,
         offset: int = 0,
         length: int | None = None,
+        blob_id: str = "",
         **args: Unpack[ReadArgs],
     ) -> AsyncGenerator[bytes, None]:
         """The bytes as fetch_body, in chunks of at most 256 KiB, each verified by its CRC-32C.
 
         A whole body is also compared with its SHA-256, after its last chunk. An interrupted
         download goes on where it was. deadline_s is of the whole, by default 300.
+        With the message's blob_id, the bytes can be read for as long as it can be undeleted.
         """
         if length == 0:
             return
         request = calls.download(account_id, message_id, offset, length)
+        if blob_id:
+            request.blob_id = blob_id
         async with aclosing(self._chunks(request, args)) as chunks:
             async for chunk in chunks:
                 yield chunk

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from mailraft.client import AsyncClient, errors
@@ -90,7 +91,7 @@ class Content:
             async for chunk in self.stored_chunks(begin, end - begin):
                 yield chunk
             return
-        before = await self._fetch(max(begin - 1, 0), begin)
+        before = b"".join(await self._download(begin - 1, begin)) if begin else b""
         async for chunk in self.stored_chunks(begin, end - begin):
             sent, before = with_crlf(chunk, before), chunk[-1:]
             piece = sent[skip : skip + count]
@@ -179,11 +180,17 @@ class Content:
 
     async def _download(self, begin: int, end: int) -> list[bytes]:
         if end - begin <= WHOLE_BYTES:
-            return [await self._fetch(begin, end)]
+            with suppress(errors.MessageNotFoundError):
+                return [await self._fetch(begin, end)]
+        # The blob outlives the message, so an expunge by another client does not cut a literal off.
+        message = self.message
         stream = self._mail.download(
-            self._account, self.message.id, offset=begin, length=end - begin
+            self._account, message.id, offset=begin, length=end - begin, blob_id=message.blob_id
         )
-        return [chunk async for chunk in stream]
+        try:
+            return [chunk async for chunk in stream]
+        except errors.BlobNotFoundError:
+            raise errors.MessageNotFoundError from None
 
 
 def _header_end(data: bytes) -> int | None:

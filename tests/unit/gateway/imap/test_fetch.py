@@ -319,6 +319,22 @@ async def test_a_slow_download_outlasts_every_deadline(
     assert not waited_with_open_call
 
 
+async def test_an_expunge_does_not_cut_off_a_download(
+    store: AsyncClient, port: int, talk: Talk
+) -> None:
+    """A literal that has begun is completed."""
+    message = SMALL + b"x" * (16 * MIB)
+    await load(store, talk, message)
+    talk.send("a FETCH 1 BODY.PEEK[]\r\n")
+    assert b"FETCH" in await talk.reader.readline()
+    async with connected(port) as other:
+        await other.ok("SELECT INBOX")
+        await other.ok("STORE 1 +FLAGS (\\Deleted)")
+        await other.ok("EXPUNGE")
+    assert await talk.reader.readexactly(len(message)) == message
+    assert (await talk.until("a"))[-1].startswith("OK")
+
+
 async def test_the_write_timeout_counts_from_the_last_progress() -> None:
     """A client that keeps reading is served, however long it takes. One that stops is dropped."""
     ours, theirs = socket.socketpair()
