@@ -265,6 +265,7 @@ async def test_account_management_is_refused_or_audited(
     calls = dict.fromkeys(ACCOUNT_TAKEOVER_CALLS, b"")
     calls["/mailraft.v1.BatchService/Execute"] = batch.SerializeToString()
     for port, address in ports.addresses.items():
+        (ports.folder / f"{port}.audit.jsonl").touch()  # the first record would create it
         async with open_channel(address, Credentials(ports.certs, name)) as channel:
             for path, request in calls.items():
                 before = len(ports.audited(port))
