@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -30,16 +31,20 @@ REPLY_MAX_BYTES: Final = 510  # RFC 5321 section 4.5.3.1.5, without the CRLF
 IDLE_S: Final = 300.0  # RFC 5321 section 4.5.3.2.7
 RECIPIENTS_MAX: Final = limits.RECIPIENTS_PER_DELIVERY_MAX
 BAD_COMMANDS_MAX: Final = 20
+# Recipients are resolved again if their transaction has lasted longer than this.
+RESOLUTION_MAX_AGE_S: Final = 1.0
 
 _BDAT = re.compile(r"(\d+)( LAST)?", re.IGNORECASE | re.ASCII)
 _UNPRINTABLE = re.compile(r"[^ -~]")
 _INVALID_UTF8 = re.compile(r"[\udc80-\udcff]")
 _OUTCOMES = {"2": "delivered", "4": "deferred", "5": "refused"}
 _UNKNOWN_USER = "550 5.1.1 no such user"
+_CHANGED = "451 4.2.0 the recipient has changed: try again later"
 _TOO_LARGE = "552 5.3.4 the message is too large"
 # Every other error of the store is temporary.
 _REPLIES: Mapping[type[errors.MailraftError], str] = {
-    errors.AccountNotFoundError: _UNKNOWN_USER,
+    # The account existed at RCPT. If it was renamed, the retry finds it through its alias.
+    errors.AccountNotFoundError: _CHANGED,
     errors.OverQuotaError: "452 4.2.2 the mailbox is full",
     errors.MessageTooLargeError: _TOO_LARGE,
     errors.PermissionDeniedError: "451 4.7.0 the gateway is not permitted to deliver there",
@@ -53,6 +58,7 @@ class _Transaction:
     sender: str
     spool: Spool
     recipients: list[tuple[str, Sequence[Place]]] = field(default_factory=list)
+    started_s: float = field(default_factory=time.monotonic)
     chunking: bool = False  # whether BDAT has been used
     refusal: str = ""  # the reply for all recipients, once the data cannot be accepted
 
@@ -115,12 +121,23 @@ class Lmtp:
         fields = trace_fields(sender, [address for address, _ in recipients])
         if transaction.refusal or len(fields) + len(data) > limits.UPLOAD_MAX_BYTES:
             return [transaction.refusal or _TOO_LARGE] * len(recipients)
+        if time.monotonic() - transaction.started_s > RESOLUTION_MAX_AGE_S:
+            recipients = [(each, await self._resolve_again(each)) for each, _ in recipients]
         everywhere = (place for _, places in recipients for place in places)
         failed = await deliver(self._mail, self.budget, sender, fields, data, everywhere)
         return [
             _final_reply([failed[place] for place in places if place in failed])
+            if places
+            else _CHANGED
             for _, places in recipients
         ]
+
+    async def _resolve_again(self, address: str) -> Sequence[Place]:
+        """An account name may have passed to another user while the data was received."""
+        try:
+            return await self.addresses.places(address)
+        except (LeadsElsewhereError, errors.MailraftError):
+            return ()
 
 
 class _Session:

@@ -200,6 +200,25 @@ async def test_a_silent_sender_delays_nobody(store: AsyncClient) -> None:
     ]
 
 
+@pytest.mark.parametrize("slow", [False, True])
+async def test_an_account_is_renamed_during_data(
+    store: AsyncClient, monkeypatch: pytest.MonkeyPatch, slow: bool
+) -> None:
+    """Mail for its alias neither bounces nor reaches a later account of the old name."""
+    monkeypatch.setattr("mailraft.gateway.lmtp.RESOLUTION_MAX_AGE_S", 0 if slow else 60)
+    await store.set_alias("info", ["alice"])
+    async with connect(store) as (reader, writer):
+        writer.write(b"MAIL FROM:<>\r\nRCPT TO:<info>\r\nDATA\r\n")
+        await reader.readuntil(b"on a line\r\n")
+        await store.set_alias("info", ["bob"])
+        await store.delete_account("alice")
+        if slow:
+            await store.create_account("alice")
+        writer.write(TEXT + b".\r\n")
+        assert (await reader.readline())[:3] == (b"250" if slow else b"451")
+    assert len(await stored(store, "bob")) == slow
+
+
 async def test_a_full_spool_defers_the_message(store: AsyncClient) -> None:
     """Nothing of it is stored, and the rest of its data is not taken for commands."""
     replies = await send(store, LARGE, [b"alice", b"bob"], budget=SpoolBudget(total_max_bytes=MIB))
