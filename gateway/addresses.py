@@ -16,7 +16,7 @@ from mailraft.gateway.address_syntax import Address, ascii_domain
 from mailraft.gateway.directory import Directory, Entry
 from mailraft.gateway.name_index import NameIndex
 from mailraft.gateway.pacing import Pacer
-from mailraft.wire import limits
+from mailraft.wire import errors, limits
 
 DEPTH_MAX: Final = 10
 # This counts the targets of all nested aliases.
@@ -136,7 +136,10 @@ class Addresses:
         except AliasLoopError:
             expansion.places.clear()
         # Users keep their own address when they forward their mail, with or without a copy.
-        own = await expansion.directory.find(parsed, accounts_only=True)
+        try:
+            own = await expansion.directory.find(parsed, accounts_only=True)
+        except errors.AccountNotAllowedError:  # This gateway could not serve such an account.
+            own = None
         if own and (not expansion.places or own.name in {each[0] for each in expansion.places}):
             expansion.own_account = own.name
         return expansion
@@ -254,7 +257,13 @@ class _Expansion:
             target = Address(address.local_part, target.domain)
         else:
             target = target.with_extension(alias.extension)
-        entry = await self.find(target)
+        try:
+            entry = await self.find(target)
+        except errors.AccountNotAllowedError:
+            # A certificate that is limited to some accounts may not look up external addresses.
+            if not target.domain or self.directory.is_local(target.domain):
+                raise
+            entry = None
         if entry is None and not target.domain:
             qualified = self._with_domain(target, address.domain)
             if entry := await self.find(qualified):

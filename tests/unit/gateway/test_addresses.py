@@ -58,6 +58,27 @@ def test_quoting_is_reversible(local_part: str) -> None:
     assert Address.parse(address.quoted()) == address
 
 
+async def test_a_certificate_that_is_limited_to_one_domain(
+    store: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its aliases can have external targets, and their members can log in and send as them."""
+    carol, get_account = "carol@example.org", store.get_account
+    await store.create_account(carol)
+
+    async def limited(name: str, **options: object) -> object:
+        if not name.endswith("@example.org"):
+            raise errors.AccountNotAllowedError("the certificate is limited to other accounts")
+        return await get_account(name, **options)
+
+    monkeypatch.setattr(store, "get_account", limited)
+    await alias_table.set_alias(store, "info@example.org", [carol])
+    await alias_table.set_alias(store, carol, [carol, "c@example.com"])
+    addresses = Addresses(store, ["example.org"])
+    assert await addresses.targets_of(carol) == [carol, "c@example.com"]
+    assert await addresses.login_account(carol) == carol
+    assert await addresses.senders("info@example.org") == [carol]
+
+
 async def test_forward_and_keep_a_copy(store: AsyncClient) -> None:
     """Each target is served by either Postfix or LMTP, and the user keeps the address."""
     addresses = Addresses(store, DOMAINS)
