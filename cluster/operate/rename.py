@@ -118,6 +118,10 @@ class Renaming:
                 attributes=account.attributes,
                 undelete_window_ms=account.undelete_window_ms,
             )
+            # That has also restored forwarding addresses that name the old account.
+            for change in self.alias_changes:
+                if change.holder.name == self._new:
+                    await change.apply(self._client)
             return len(self._messages)
         raise BusyAccountError(f"{self._old} changes all the time", "stop what writes to it")
 

@@ -174,6 +174,13 @@ def test_rename_carries_passwords_and_aliases(admin: Admin) -> None:
     assert [client.check_password("amy", each) for each in ("main", "geheim")] == ["", "phone"]
 
 
+def test_rename_rewrites_forwarding_to_the_account_itself(admin: Admin) -> None:
+    """Otherwise a later account of the old name would receive a copy of all mail."""
+    admin.client.create_account("alice", attributes={FORWARD_ATTRIBUTE: "alice+archive"})
+    admin.run("rename", "alice", "carol", "--yes")
+    assert admin.client.get_account("carol").attributes[FORWARD_ATTRIBUTE] == "carol+archive"
+
+
 def test_rename_keeps_the_copy_of_a_forwarded_address(admin: Admin) -> None:
     """An alias that contains its own address names the account behind that address."""
     admin.client.create_account("ann")
