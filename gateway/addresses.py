@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.address_syntax import Address, ascii_domain
+from mailraft.gateway.address_syntax import RECIPIENT_DELIMITER, Address, ascii_domain, fold
 from mailraft.gateway.directory import Directory, Entry
 from mailraft.gateway.name_index import NameIndex
 from mailraft.gateway.pacing import Pacer
@@ -105,7 +105,7 @@ class Addresses:
         else:
             results = [
                 await expansion.qualify(target, parsed.domain) or parsed
-                for target in await expansion.targets(parsed, entry)
+                for target in await expansion.shallow_targets(parsed, entry)
             ]
         return list(dict.fromkeys(each.quoted() for each in results))
 
@@ -151,6 +151,10 @@ class Addresses:
         return _Expansion(self._directory(), self._domains, catch_all=catch_all)
 
 
+def _user_of(address: Address) -> str:
+    return fold(address.local_part.partition(RECIPIENT_DELIMITER)[0])
+
+
 class _Expansion:
     """Follows the aliases of one address, and collects the local and the external recipients."""
 
@@ -177,6 +181,21 @@ class _Expansion:
         if key not in self._targets:
             self._targets[key] = [await self._resolve(address, entry, t) for t in entry.targets]
         return self._targets[key]
+
+    async def shallow_targets(self, address: Address, entry: Entry) -> Sequence[_Target]:
+        """Return the direct targets, but do not look up the complete addresses of other users.
+
+        Postfix receives those unchanged, and looks each of them up itself.
+        """
+        found, user = [], _user_of(address)
+        for text in entry.targets:
+            await self._pacer.checkpoint()
+            written = Address.parse(text)
+            if written.local_part and written.domain and _user_of(written) != user:
+                found.append(_Target(written.with_extension(entry.extension), None))
+            else:
+                found.append(await self._resolve(address, entry, text))
+        return found
 
     async def expand(self, address: Address, entry: Entry, path: tuple[str, ...] = ()) -> None:
         """Add all recipients of the entry. The path holds the aliases that led to it."""
@@ -225,7 +244,7 @@ class _Expansion:
         """Return whether the address itself remains a recipient after Postfix has expanded it."""
         if entry.is_account:
             return True
-        for target in await self.targets(address, entry):
+        for target in await self.shallow_targets(address, entry):
             if target.is_self or await self.qualify(target, address.domain) is None:
                 return True
         return False

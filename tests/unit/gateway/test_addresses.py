@@ -220,3 +220,19 @@ async def test_targets_are_checked_when_they_are_set(store: AsyncClient) -> None
     assert await alias_table.list_aliases(store) == before
     name = await alias_table.set_alias(store, "Team@example.org", ["later"], force=True)
     assert name == "team@example.org"
+
+
+async def test_a_long_list_is_returned_without_looking_up_its_members(
+    store: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Postfix asks several times for each message, and waits for each reply."""
+    members, get_account, names = [f"u{n}@example.com" for n in range(100)], store.get_account, []
+    await store.set_alias("all@example.org", members)
+
+    async def counted(name: str, **options: object) -> object:
+        names.append(name)
+        return await get_account(name, **options)
+
+    monkeypatch.setattr(store, "get_account", counted)
+    assert await Addresses(store, DOMAINS).targets_of("all@example.org") == members
+    assert names == ["all@example.org"]
