@@ -53,7 +53,7 @@ async def create(
     Example: mailraft account create alice --max-bytes 5G
     """
     hashed = login.read_hash(account, stdin=True) if password_stdin else ""
-    aliases = await references.load(it)
+    aliases = await references.load_for_warnings(it)
     made = await it.client.create_account(
         account, max_bytes=max_bytes or 0, max_messages=max_messages
     )

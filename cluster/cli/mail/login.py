@@ -107,7 +107,8 @@ async def import_(
         for line, account, why in sorted([*report.refused, *report.notices]):
             say(": ".join(filter(None, (f"line {line}", account, why))), err=True)
     if report.created:
-        await references.warn_of_inherited(await references.load(it), report.created)
+        aliases = await references.load_for_warnings(it)
+        await references.warn_of_inherited(aliases, report.created)
     if report.refused:
         raise typer.Exit(ExitCode.FAILED)
 

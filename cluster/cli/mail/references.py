@@ -38,6 +38,17 @@ async def load(it: Session, domains: Iterable[str] = ()) -> AliasReferences:
         return AliasReferences(it.client, (), ())
 
 
+async def load_for_warnings(it: Session) -> AliasReferences:
+    """Read all targets if possible. A warning must not make a command depend on every shard."""
+    from mailraft.cluster.operate.alias_references import AliasReferences
+
+    try:
+        return await load(it)
+    except errors.MailraftError as error:
+        say(f"warning: aliases were not checked: {error}", err=True)
+        return AliasReferences(it.client, (), ())
+
+
 async def warn_of_inherited(references: AliasReferences, accounts: Iterable[str]) -> None:
     """Warn of aliases that are older than the accounts, and may be meant for a former owner."""
     for account in accounts:

@@ -213,3 +213,14 @@ def test_a_new_account_warns_of_aliases_that_already_name_it(admin: Admin) -> No
     assert "old@example.org" in admin.import_(f"bob:{HASH}", "--create").stderr
     admin.client.create_account("dan")
     assert "old@example.org" in admin.run("rename", "dan", "cat", "--yes").stderr
+
+
+def test_create_does_not_need_every_shard(admin: Admin, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The listing of aliases serves only a warning."""
+
+    def fail(*_: object, **__: object) -> None:
+        raise errors.UnavailableError("a shard has no leader")
+
+    monkeypatch.setattr("mailraft.client.AsyncClient.list_aliases", fail)
+    assert "aliases were not checked" in admin.run("create", "alice").stderr
+    assert admin.accounts() == {"alice"}
