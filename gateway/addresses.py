@@ -63,6 +63,7 @@ class Addresses:
         expansion, parsed = self._expansion(catch_all=True), Address.parse(address)
         entry = await expansion.find(parsed)
         if entry is None or await expansion.is_dangling(parsed, entry):
+            self._index.check_available()
             return ()
         await expansion.expand(parsed, entry)
         if expansion.external and not await expansion.is_retained(parsed, entry):
@@ -88,7 +89,10 @@ class Addresses:
         """Return whether mail for the address should be accepted."""
         expansion, parsed = self._expansion(catch_all=True), Address.parse(address)
         entry = await expansion.find(parsed)
-        return entry is not None and not await expansion.is_dangling(parsed, entry)
+        known = entry is not None and not await expansion.is_dangling(parsed, entry)
+        if not known:
+            self._index.check_available()
+        return known
 
     async def targets_of(self, address: str) -> Sequence[str]:
         """Return the quoted addresses that Postfix substitutes, or none if this is not an alias.

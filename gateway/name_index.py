@@ -40,11 +40,17 @@ class NameIndex:
         self._scan: asyncio.Task[None] | None = None
         self._scan_started_s = now()
         self._budget_names = float(BURST_NAMES)
+        self._listing_failed = False
 
     @property
     def is_loaded(self) -> bool:
         """Whether a listing has ever been completed."""
         return self._as_of_s > -math.inf
+
+    def check_available(self) -> None:
+        """Raise UnavailableError if a name may be missing because the last listing failed."""
+        if self._listing_failed:
+            raise errors.UnavailableError("the list of accounts and aliases is out of date")
 
     def spellings(self, folded: str) -> Sequence[str]:
         """Return the oldest name first, so that a new account never takes over another's mail."""
@@ -91,9 +97,11 @@ class NameIndex:
             log.warning("cannot list accounts and aliases to match names in any case: %s", error)
             # A missing permission is permanent, and must not defer unknown recipients for ever.
             if not isinstance(error, errors.PermissionDeniedError):
+                self._listing_failed = True
                 return
         finally:
             self._scan = None
+        self._listing_failed = False
         self._spellings, self._as_of_s = spellings, self._scan_started_s
 
     async def _list_names(self) -> AsyncIterator[tuple[int, str]]:

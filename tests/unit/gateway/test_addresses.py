@@ -50,6 +50,25 @@ def test_spellings_fold_to_one_name(spellings: tuple[str, ...]) -> None:
     assert {fold(each) for each in spellings} == {spellings[0]}
 
 
+async def test_a_failed_listing_defers_unknown_recipients(
+    store: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The index may lack an account that was created since the last listing."""
+
+    def fail(**_: object) -> None:
+        raise errors.UnavailableError("a shard has no leader")
+
+    addresses = Addresses(store, DOMAINS)
+    assert not await addresses.is_known("hugo@example.org")
+    await store.create_account("Hugo")
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "list_accounts", fail)
+        for lookup in (addresses.places, addresses.is_known):
+            with pytest.raises(errors.UnavailableError):
+                await lookup("hugo@example.org")
+    assert await addresses.is_known("hugo@example.org")
+
+
 @pytest.mark.parametrize("local_part", ["a b", "a,b", 'a"b', "a\\b", "a@b", "a..b", "<a>", '"a"'])
 def test_quoting_is_reversible(local_part: str) -> None:
     """A local part with special characters remains one local part."""
