@@ -202,7 +202,7 @@ class ImapServer:
                     size_bytes=sizes[uid],
                     keywords=tuple(sorted(_keywords(flags))),
                     deleted="\\deleted" in flags,
-                    received_ms=int(received.timestamp() * 1000) if received else 0,
+                    received_ms=int(received.timestamp() * 1000) if received else None,
                     uid=uid,
                     original_id=_original_id(found),
                 )
