@@ -14,6 +14,7 @@ BENCHES = {
     "compare": ("compare.run", "beside etcd, PostgreSQL, NATS and Dovecot (45 minutes)"),
     "failover": ("failover", "kill a leader 20 times: how long until the next write"),
     "imap": ("imap.beside_dovecot", "IMAP commands in a mailbox of 10,000, beside Dovecot"),
+    "imap-growth": ("imap.growth", "the cost of every command at one and ten times the size"),
     "imap-idle": ("imap.idle", "memory and processor time of 5,000 connections in IDLE"),
     "imap-large-messages": ("imap.large_messages", "memory for 64 incoming messages of 45 MB"),
     "imap-million": ("imap.million", "opening a mailbox of a million messages over IMAP"),
