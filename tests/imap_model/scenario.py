@@ -63,7 +63,8 @@ class Scenario:
             self._synchronize: 10,
             self._select: 3,
             self._close: 1,
-            self._reconnect: 8,
+            self._reconnect: 5,
+            self._resume_after_one_command: 10,
             self._deliver: 3,
             self._add_label: 3,
             self._race_stores: 3,
@@ -152,6 +153,19 @@ class Scenario:
 
     async def _reconnect(self, client: Client) -> None:
         client.disconnect()
+
+    async def _resume_after_one_command(self, client: Client) -> None:
+        """Lose the connection after a command that may have had to hold back an expunge."""
+        name = client.mailbox
+        if others := [
+            it for it in self._active_clients() if it.mailbox == name and it is not client
+        ]:
+            await self._copy_or_move(self._random.choice(others))
+        await self._random.choice((self._store, self._store, self._fetch))(client)
+        client.disconnect()
+        await client.connect(self._random.choice(self._ports), self._account)
+        await client.select(name)
+        self._check_view(client)
 
     async def _append(self, client: Client, name: str = "", count: int = 0) -> None:
         name = name or self._random.choice((client.mailbox, *MAILBOXES))
