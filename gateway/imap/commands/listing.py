@@ -47,11 +47,13 @@ async def _list(connection: Connection, command: c.ListMailboxes) -> str:
         superiors = set() if command.selection else superiors - selected
     listed |= {path async for path in paced(superiors) if patterns.match(path)}
     with_child_info = await _superiors(selected) if recursive else set()
+    missing = listed - found.by_path.keys()
+    with_children = await _superiors(set(found.by_path)) if missing else set()
     async for path in paced(sorted(listed, key=lambda each: "" if each == INBOX else each)):
         if command.old:
             attributes = [] if path in selected else ["\\Noselect"]
         else:
-            attributes = _attributes(command, found, path)
+            attributes = _attributes(command, found, path, with_children)
         connection.out.untagged(
             f'{verb} ({" ".join(attributes)}) "{SEPARATOR}" ',
             output.mailbox(path, connection.utf8),
@@ -82,11 +84,16 @@ async def _superiors(paths: set[str]) -> set[str]:
     return superiors
 
 
-def _attributes(command: c.ListMailboxes, found: Folders, path: str) -> list[str]:
+def _attributes(
+    command: c.ListMailboxes, found: Folders, path: str, with_children: set[str]
+) -> list[str]:
     requested = "SUBSCRIBED" in command.selection or "SUBSCRIBED" in command.returned
     subscribed = ["\\Subscribed"] if requested and path in found.subscribed else []
     mailbox = found.by_path.get(path)
     if mailbox is None:
+        if command.selection and "CHILDREN" in command.returned:
+            children = "\\HasChildren" if path in with_children else "\\HasNoChildren"
+            return [children, *subscribed, "\\NonExistent"]
         if command.selection:
             return [*subscribed, "\\NonExistent"]
         return ["\\Noselect", "\\HasChildren", *subscribed]

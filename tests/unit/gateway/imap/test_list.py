@@ -66,3 +66,11 @@ async def test_inferiors_of_inbox(talk: Talk) -> None:
         await talk.ok(f"CREATE {name}")
     assert await talk.ok('LIST "" inb*a') == ['* LIST (\\HasNoChildren) "/" "INBOX/a"']
     assert await talk.ok('LIST "" inb*A') == []
+
+
+async def test_children_of_a_missing_mailbox(talk: Talk) -> None:
+    """RETURN (CHILDREN) also applies to a subscribed name without a mailbox."""
+    await talk.ok("SUBSCRIBE a")
+    assert await talk.ok('LIST (SUBSCRIBED) "" a RETURN (CHILDREN)') == [
+        '* LIST (\\HasNoChildren \\Subscribed \\NonExistent) "/" "a"'
+    ]
