@@ -25,6 +25,7 @@ from mailraft.wire.limits import PAGE_SIZE_MAX
 BATCH_MESSAGES_MAX, BATCH_MAX_BYTES = 50, 1024 * 1024
 # How often it looks for changes before it gives up on an account that never rests.
 FOLLOWS_MAX = 1_000
+UID_VALIDITY_LEAD_MAX = 1_000_000
 _MAILBOX, _MESSAGE = common_pb2.OBJECT_TYPE_MAILBOX, common_pb2.OBJECT_TYPE_MESSAGE
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 
@@ -140,9 +141,28 @@ class Renaming:
 
     # ---- mailboxes
 
+    async def _raise_uid_validity(self, mailboxes: Sequence[mailbox_pb2.Mailbox]) -> None:
+        """Keep the UIDVALIDITY values of the copy above those of the old account.
+
+        Both derive from the clock in seconds, and run ahead of it when mailboxes are created
+        quickly. With an equal value, a client would apply its cache to different UIDs.
+        """
+        if self._mailboxes:
+            return
+        inbox = await self._client.get_mailbox(self._new, MailboxRole.INBOX)
+        # A value far in the future came from another server, and the copy will not reach it.
+        horizon = inbox.uid_validity + UID_VALIDITY_LEAD_MAX
+        highest = max((it.uid_validity for it in mailboxes if it.uid_validity < horizon), default=0)
+        if highest >= inbox.uid_validity:
+            # The store numbers all later mailboxes from this value. It refuses the change below
+            # feature level 3, and once mail for the new name has arrived.
+            with contextlib.suppress(errors.FeatureNotEnabledError, errors.MailboxNotEmptyError):
+                await self._client.update_mailbox(self._new, inbox.id, uid_validity=highest + 1)
+
     async def _copy_mailboxes(self) -> None:
         """Make them what they are in the old account."""
         there = await self._client.list_mailboxes(self._old, consistency=Consistency.LINEARIZABLE)
+        await self._raise_uid_validity(there)
         for each in _parents_first(there):
             is_inbox = each.role == common_pb2.MAILBOX_ROLE_INBOX
             parent_id = self._mailboxes[each.parent_id] if each.parent_id else ""
