@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -77,6 +77,8 @@ class Session:
 
     async def _compare(self, step: int, command: str) -> None:
         ours, theirs = await self._execute(command)
+        if theirs["status",] == "disconnected":
+            raise ConnectionError(f"Dovecot closed the connection during {command[:200]!r}")
         self._state.exists = theirs["EXISTS",]
         if command.startswith(("SELECT", "EXAMINE")):
             self._state.read_only = command.startswith("EXAMINE")
@@ -121,8 +123,18 @@ class Comparison:
             closing(await Client.log_in(self._reference.port, user, password)) as theirs,
             closing(await Client.log_in(self._reference.port, user, password)) as helper,
         ):
-            await Session(seed, ours, theirs, helper, self.report).run(verbose)
-            await asyncio.gather(*(each.execute("LOGOUT") for each in (ours, theirs, helper)))
+            try:
+                await Session(seed, ours, theirs, helper, self.report).run(verbose)
+            except (ConnectionError, AssertionError) as error:
+                # Dovecot 2.3 fails an assertion in some THREAD commands after an expunge.
+                if await self._reference.has_crashed(user):
+                    self.report.intended["Dovecot crashed, which ended the session"] += 1
+                else:
+                    self.report.faults.append(f"seed {seed}: {error!r}")
+            for each in (ours, theirs, helper):
+                # An unexpected disconnect has been reported as a fault by the session.
+                with suppress(ConnectionError):
+                    await each.execute("LOGOUT")
         await self._mail.delete_account(user, force=True)
         self._reference.remove_user(user)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import AsyncIterator
@@ -66,6 +67,15 @@ class Dovecot:
 
     def __init__(self, directory: Path, port: int) -> None:
         self._directory, self.port = directory, port
+
+    async def has_crashed(self, user: str) -> bool:
+        """Return whether an assertion failed in a process of this user. The log may lag."""
+        panic = re.compile(rf"imap\({user}\)\S* Panic: ")
+        for _ in range(50):
+            if panic.search((self._directory / "log").read_text(errors="replace")):
+                return True
+            await asyncio.sleep(0.1)
+        return False
 
     def remove_user(self, name: str) -> None:
         """Delete the mail of a user, so that a long run does not fill the disk."""
