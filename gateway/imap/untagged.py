@@ -133,7 +133,7 @@ class MailboxSession:
             if number := selected.map.number(change.uid):
                 names = selected.flags_of(change.uid, change.keywords, change.deleted)
                 self.tell_flags(number, change.uid, names, change.modseq)
-                await self.out.room()
+                await self.out.drain()
 
     async def _send_expunges(self) -> None:
         selected = self.mailbox()
@@ -146,7 +146,7 @@ class MailboxSession:
             descending = (uid for first, last in gone[::-1] for uid in range(last, first - 1, -1))
             async for uid in paced(descending):
                 self.out.untagged(f"{selected.map.number(uid)} EXPUNGE")
-                await self.out.room()
+                await self.out.drain()
         selected.map.remove(gone)
 
     def _correct_highest_modseq(self) -> None:

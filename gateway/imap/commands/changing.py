@@ -91,7 +91,7 @@ async def _send_flags(
             connection.tell_flags(number, change.uid, told, change.modseq, by_uid=by_uid)
         elif "CONDSTORE" in connection.enabled:
             connection.out.untagged(f"{number} FETCH (UID {change.uid} MODSEQ ({change.modseq}))")
-        await connection.out.room()
+        await connection.out.drain()
 
 
 def _change(it: message_service_pb2.KeywordChange) -> change_pb2.MailboxChange:

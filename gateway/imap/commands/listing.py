@@ -61,7 +61,7 @@ async def _list(connection: Connection, command: c.ListMailboxes) -> str:
         )
         if command.status and path in selected and path in found.by_path:
             await tell_status(connection, path, found.by_path[path], command.status)
-        await connection.out.room()
+        await connection.out.drain()
     return f"{verb} completed"
 
 

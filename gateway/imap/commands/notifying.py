@@ -150,7 +150,7 @@ class _Notifier:
         old = b' ("OLDNAME" (%b))' % output.mailbox(old_path, utf8) if old_path else b""
         begin = f'LIST ({" ".join(attributes)}) "{SEPARATOR}" '
         out.untagged(begin, output.mailbox(path, utf8), old)
-        await out.room()
+        await out.drain()
 
     async def _send_status(
         self, path: str, mailbox: mailbox_pb2.Mailbox, events: frozenset[str]
@@ -165,7 +165,7 @@ class _Notifier:
             items += ("UIDVALIDITY", "UNSEEN", "HIGHESTMODSEQ")
         if items and (connection.selected is None or connection.selected.mailbox_id != mailbox.id):
             await tell_status(connection, path, mailbox, items)
-            await connection.out.room()
+            await connection.out.drain()
 
 
 HANDLERS: dict[type, Handler] = {c.Notify: _notify}

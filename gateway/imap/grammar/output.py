@@ -99,8 +99,6 @@ class Output:
             await self.flush()
         await self._pacer.checkpoint()
 
-    room = drain
-
     async def flush(self) -> None:
         """Send the buffer. Raises TimeoutError if the client reads nothing for the timeout."""
         while self._buffer:

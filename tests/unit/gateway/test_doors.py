@@ -56,7 +56,9 @@ async def test_full_doors_for_imap_keep_no_mail_out(
 async def test_rubbish_silence_and_a_huge_literal(node: str, port: int) -> None:
     """Each ends the connection."""
     address = f"127.0.0.1:{port}"
-    assert (await last_line(address, b"\xff\0?\r\n" * 30)).startswith(b"* BYE Too many invalid commands")
+    assert (await last_line(address, b"\xff\0?\r\n" * 30)).startswith(
+        b"* BYE Too many invalid commands"
+    )
     assert (await last_line(address, b"a LOGIN {10000000000+}\r\n")).startswith(b"* BYE [TOOBIG]")
     async with imap_gateway.gateway(node, ImapSettings(login_timeout_s=0.05)) as impatient:
         assert await last_line(f"127.0.0.1:{impatient}") == b"* BYE Login timed out"
