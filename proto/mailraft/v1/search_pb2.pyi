@@ -37,7 +37,8 @@ class _TextFieldEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TextField.V
     TEXT_FIELD_BCC: _TextField.ValueType  # 5
     TEXT_FIELD_SUBJECT: _TextField.ValueType  # 6
     TEXT_FIELD_BODY: _TextField.ValueType  # 7
-    """Text parts only, as they are read: HTML without tags, styles and scripts. Those of
+    """Text parts only, as they are read: HTML without tags, styles and scripts, but
+    with the targets of its links. Those of
     attached messages too, with their From, To, Cc, Date and Subject. Of a large
     message, uploaded in parts or not, the first 4 MiB are looked at, and of their text
     1,048,576 characters.
@@ -57,7 +58,8 @@ TEXT_FIELD_CC: TextField.ValueType  # 4
 TEXT_FIELD_BCC: TextField.ValueType  # 5
 TEXT_FIELD_SUBJECT: TextField.ValueType  # 6
 TEXT_FIELD_BODY: TextField.ValueType  # 7
-"""Text parts only, as they are read: HTML without tags, styles and scripts. Those of
+"""Text parts only, as they are read: HTML without tags, styles and scripts, but
+with the targets of its links. Those of
 attached messages too, with their From, To, Cc, Date and Subject. Of a large
 message, uploaded in parts or not, the first 4 MiB are looked at, and of their text
 1,048,576 characters.
