@@ -224,3 +224,13 @@ def test_create_does_not_need_every_shard(admin: Admin, monkeypatch: pytest.Monk
     monkeypatch.setattr("mailraft.client.AsyncClient.list_aliases", fail)
     assert "aliases were not checked" in admin.run("create", "alice").stderr
     assert admin.accounts() == {"alice"}
+
+
+def test_a_rename_does_not_reuse_a_uid_validity(admin: Admin) -> None:
+    """Mailboxes that are created quickly get values ahead of the clock, and UIDs change."""
+    admin.client.create_account("ben")
+    inbox = admin.client.find_mailbox("ben", "INBOX")
+    admin.client.update_mailbox("ben", inbox.id, uid_validity=inbox.uid_validity + 3_600)
+    highest = admin.client.create_mailbox("ben", "Work").uid_validity
+    admin.run("rename", "ben", "benjamin", "--yes")
+    assert min(each.uid_validity for each in admin.client.list_mailboxes("benjamin")) > highest
