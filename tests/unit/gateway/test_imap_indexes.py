@@ -57,7 +57,8 @@ async def test_a_gateway_tells_the_same_as_one_that_remembers_nothing(
 async def test_a_command_is_one_call(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
     """Once the index has what it asks for, though the mailbox changes."""
     await talk.append("INBOX", MAIL, flags="\\Seen")
-    await talk.append("INBOX", MAIL)
+    # The first use of a keyword in an account also stores its spelling.
+    await talk.append("INBOX", MAIL, flags="work")
     reads = ("SELECT INBOX", "FETCH 1:* FULL", "SEARCH UNSEEN SUBJECT one")
     for command in reads:
         await talk.ok(command)
