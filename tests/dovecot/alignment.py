@@ -40,7 +40,7 @@ def needs_fresh_copy(command: str) -> bool:
     """Return whether Dovecot must answer the command from a fresh copy of the mailbox.
 
     Dovecot 2.3 caches the rank of a string key. Once messages have been added to a sorted mailbox,
-    it orders equal strings wrongly if there is a secondary key, also for ORDEREDSUBJECT.
+    it orders equal strings wrongly with REVERSE, with a secondary key, and in ORDEREDSUBJECT.
     """
     sorts_all = command.startswith("SORT ") and command.endswith(" UTF-8 ALL")
     return sorts_all or command.startswith("THREAD ORDEREDSUBJECT")

@@ -169,6 +169,8 @@ class Generator:
         keys = " ".join(self._one("", "REVERSE ") + name for name in dict.fromkeys(names))
         if on_copy:
             return f"SORT {self._return_options()}({keys}) UTF-8 ALL"
+        if keys.startswith("REVERSE ") and names[0] not in ("ARRIVAL", "DATE", "SIZE"):
+            keys = keys.removeprefix("REVERSE ")
         criteria = self._one("ALL", self._key())
         return f"{self._one('', 'UID ')}SORT {self._return_options()}({keys}) UTF-8 {criteria}"
 
