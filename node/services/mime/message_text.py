@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from mailraft.node.mailstore.queries.filters import Text
@@ -53,6 +54,10 @@ def text_of(raw: bytes) -> Text:
     parts = list(_parts(raw))
     fields = [(name, _folded(value)) for name, value in _fields(parts[0])]
     fields += [("", _folded(name)) for each in parts if (name := _file_name(each.part))]
+    # TEXT includes the fields of MIME parts (RFC 9051 section 6.4.4). Without a name, they cannot
+    # match a search for one field of the message.
+    part_fields = (value for each in parts[1:] for _, value in _fields(each))
+    fields += [("", _folded(value)) for value in islice(part_fields, FIELDS_MAX)]
     return Text(fields[:FIELDS_MAX], _folded("".join(_up_to_limit(parts))))
 
 

@@ -44,7 +44,9 @@ class _TextFieldEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TextField.V
     1,048,576 characters.
     """
     TEXT_FIELD_WHOLE: _TextField.ValueType  # 8
-    """All header fields, names of attached files too, and the body (IMAP TEXT)."""
+    """All header fields, also those of MIME parts, the names of attached files, and
+    the body (IMAP TEXT).
+    """
 
 class TextField(_TextField, metaclass=_TextFieldEnumTypeWrapper): ...
 
@@ -65,7 +67,9 @@ message, uploaded in parts or not, the first 4 MiB are looked at, and of their t
 1,048,576 characters.
 """
 TEXT_FIELD_WHOLE: TextField.ValueType  # 8
-"""All header fields, names of attached files too, and the body (IMAP TEXT)."""
+"""All header fields, also those of MIME parts, the names of attached files, and
+the body (IMAP TEXT).
+"""
 Global___TextField: _TypeAlias = TextField  # noqa: Y015
 
 class _SortProperty:

@@ -186,3 +186,15 @@ async def test_object_ids(inbox: Talk) -> None:
         expected = [number for number, each in enumerate(ids, 1) if each == ids[1]]
         assert await search(inbox, f"{name} {ids[1]}") == expected
         assert await search(inbox, f"{name} unknown") == []
+
+
+async def test_text_includes_the_header_fields_of_mime_parts(talk):
+    """They count for TEXT (RFC 9051 section 6.4.4), but not as fields of the message."""
+    await talk.append(
+        "INBOX",
+        b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n"
+        b"Content-Description: quarterly figures\r\n\r\ntext\r\n--b--\r\n",
+    )
+    await talk.ok("SELECT INBOX")
+    assert await talk.ok("SEARCH TEXT quarterly") == ["* SEARCH 1"]
+    assert await talk.ok("SEARCH HEADER Content-Description quarterly") == ["* SEARCH"]
