@@ -95,7 +95,10 @@ class _Decoded:
         self._blocks = -(-self._encoded_size // BLOCK_BYTES)
         self._decode = DECODERS[part.encoding]
         # Lines of text must end with CRLF (RFC 3516 section 6), but a file must arrive unchanged.
-        self._has_lines = _is_text(part) and part.disposition != "attachment"
+        # So must base64, as with Dovecot: its sender has chosen the exact bytes.
+        self._has_lines = (
+            _is_text(part) and part.disposition != "attachment" and part.encoding != "base64"
+        )
 
     async def size(self) -> int:
         async for _ in self.chunks(END, END + 1):

@@ -204,16 +204,17 @@ async def test_any_range_of_a_decoded_part(
 
 
 async def test_binary_ends_lines_of_text_with_crlf(store: AsyncClient, talk: Talk) -> None:
-    """RFC 3516 section 6 requires it. Files, UTF-16 and binary data stay as they are."""
+    """RFC 3516 section 6 requires it. Files, UTF-16, base64 and binary data stay as they are."""
     data = b"a\nb"
-    attached = b"Content-Disposition: attachment\r\n" + in_base64(data, "text/plain")
+    text = part("quoted-printable", b"a=0Ab", "text/plain")
+    attached = b"Content-Disposition: attachment\r\n" + text
     nested = part("8bit", b"--b\r\n%b\r\n--b--\r\n", "multipart/mixed; boundary=b") % part(
         "binary", data
     )
-    text, wide = in_base64(data, "text/plain"), in_base64(data, "text/plain; charset=UTF-16")
-    await load(store, talk, text, wide, attached, nested)
-    found = [value for _, value in await literals(talk, "1:4 BINARY.PEEK[1]")]
-    assert found == [b"a\r\nb", data, data, data]
+    wide = part("quoted-printable", b"a=0Ab", "text/plain; charset=UTF-16")
+    await load(store, talk, text, wide, attached, nested, in_base64(data, "text/plain"))
+    found = [value for _, value in await literals(talk, "1:5 BINARY.PEEK[1]")]
+    assert found == [b"a\r\nb", data, data, data, data]
     assert await literals(talk, "4 BINARY.PEEK[]") == [(b"", nested)]
 
 
