@@ -82,6 +82,11 @@ def _parts(body: list[Any]) -> list[Any]:
 
 INTENDED = (
     Difference(
+        "A partial fetch of header fields may begin with the final LF",
+        "Dovecot returns CR for that byte, although its complete section ends with LF.",
+        lambda it: it.item.startswith("BODY[HEADER.FIELDS") and it.values == ("\n", "\r"),
+    ),
+    Difference(
         "SUBSCRIBE accepts a name without a mailbox",
         "RFC 9051 section 6.3.7 allows both. Some clients subscribe before they create.",
         lambda it: it.verb == "SUBSCRIBE" and it.values == ("OK", "NO"),

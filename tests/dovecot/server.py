@@ -20,6 +20,8 @@ _CONFIG = """\
 base_dir = {directory}/run
 state_dir = {directory}/state
 log_path = /dev/stderr
+# With its cache, Dovecot 2.3 sometimes loses the Date field of a message in ENVELOPE and SORT.
+mail_never_cache_fields = *
 listen = 127.0.0.1
 protocols = imap
 ssl = no
