@@ -135,7 +135,7 @@ MUTANTS = (
         8,
         "the quota is never passed",
         "messages.messages",
-        "(0 < record.quota_bytes < used_bytes)",
+        "0 < record.quota_bytes * factor < used_bytes",
         "False",
         "changes_and_limits::quota_is_exact",
     ),
