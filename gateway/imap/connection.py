@@ -208,7 +208,7 @@ class Connection(MailboxSession):
                 await self.notifier.send_events(idling)
                 self._correct_highest_modseq()
             elif self.selected is not None:
-                await self.tell_news(expunges=True)
+                await self.send_updates(expunges=True)
         except errors.AccountNotFoundError:
             raise ByeError(ACCOUNT_DELETED) from None
         except MailraftError:
@@ -300,7 +300,7 @@ class Connection(MailboxSession):
             text = await handler(self, command)
         if self.selected is not None and not isinstance(command, _READS):
             try:
-                await self.tell_news(not isinstance(command, c.Store) or command.numbers.by_uid)
+                await self.send_updates(not isinstance(command, c.Store) or command.numbers.by_uid)
             except MailraftError:
                 # The command has succeeded, and the next one sends the updates. NOOP has no
                 # other purpose, so it fails.

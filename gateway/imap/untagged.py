@@ -82,12 +82,12 @@ class MailboxSession:
         with suppress(MailraftError):  # The next command sends what is still pending.
             if selected.pending_flags and selected.exposed_modseq > selected.modseq:
                 # The FETCH has sent newer flags, which the pending ones must not overwrite.
-                await self.tell_news(expunges=by_uid)
+                await self.send_updates(expunges=by_uid)
             else:
                 await self._send_pending_fetch_responses()
         return text
 
-    async def tell_news(self, expunges: bool, *, flag_changes: bool = True) -> None:
+    async def send_updates(self, expunges: bool, *, flag_changes: bool = True) -> None:
         """Read the changes of the selected mailbox and send the untagged responses for them.
 
         Expunges and flag changes that are not allowed now stay pending for a later call.
@@ -108,11 +108,11 @@ class MailboxSession:
             selected.map.add(news.arrived)
             self.out.untagged(f"{len(selected.map)} EXISTS")
         await pacer.checkpoint()
-        self.tell_recent(news.arrived)
+        self.send_recent(news.arrived)
         selected.pending_arrivals = uids.added(selected.pending_arrivals, news.arrived)
         if not self._defer_fetch_responses:
             await self._send_pending_fetch_responses(flag_changes)
-        await self.updates.tell_news(selected, news)
+        await self.updates.send_updates(selected, news)
 
     async def _send_pending_fetch_responses(self, flag_changes: bool = True) -> None:
         selected = self.mailbox()
@@ -132,13 +132,13 @@ class MailboxSession:
         async for change in paced(changes):
             if number := selected.map.number(change.uid):
                 names = selected.flags_of(change.uid, change.keywords, change.deleted)
-                self.tell_flags(number, change.uid, names, change.modseq)
+                self.send_flags(number, change.uid, names, change.modseq)
                 await self.out.drain()
 
     async def _send_expunges(self) -> None:
         selected = self.mailbox()
         gone, selected.gone = selected.gone, []
-        self.updates.tell_vanished(selected, gone)
+        self.updates.send_vanished(selected, gone)
         if "QRESYNC" in self.enabled:
             self.out.untagged("VANISHED ", uids.written(gone))
         else:
@@ -164,7 +164,7 @@ class MailboxSession:
         """Send the MODSEQ up to which the client has received all changes."""
         self.out.untagged(f"OK [HIGHESTMODSEQ {self.mailbox().synchronized_modseq}] Highest")
 
-    def tell_recent(self, arrived: uids.Ranges) -> None:
+    def send_recent(self, arrived: uids.Ranges) -> None:
         """Claim the new messages that no other session has seen, and send RECENT (IMAP4rev1)."""
         selected = self.mailbox()
         if "IMAP4REV2" in self.enabled:
@@ -180,11 +180,11 @@ class MailboxSession:
             self.out.untagged(f"{uids.count(known)} RECENT")
         selected.recent = known
 
-    def tell_flags(
+    def send_flags(
         self, number: int, uid: int, told: list[str], modseq: int, *, by_uid: bool = False
     ) -> None:
         """Send a FETCH response with the flags of a message. by_uid is set for a UID command."""
-        self.tell_keywords(told)
+        self.send_new_keywords(told)
         items = f"FLAGS ({' '.join(self.spellings.spell(told))})"
         if by_uid or self.notifier or self.enabled & {"CONDSTORE", "IMAP4REV2"}:
             items = f"UID {uid} {items}"
@@ -198,9 +198,9 @@ class MailboxSession:
         keywords = self.mailbox().met_keywords
         with suppress(MailraftError):  # A keyword also works in lower case.
             await self.spellings.load(keywords)
-        self.tell_keywords(keywords)
+        self.send_new_keywords(keywords)
 
-    def tell_keywords(self, told: Iterable[str]) -> None:
+    def send_new_keywords(self, told: Iterable[str]) -> None:
         """Send FLAGS before the first use of a keyword (RFC 9051 section 7.3.5)."""
         selected = self.mailbox()
         new = flags.own(told) - selected.keywords
@@ -208,9 +208,9 @@ class MailboxSession:
         if new and len(selected.keywords) < KEYWORDS_MAX:
             selected.meet(new)
             selected.keywords |= new
-            self.tell_all_flags()
+            self.send_all_flags()
 
-    def tell_all_flags(self) -> None:
+    def send_all_flags(self) -> None:
         """Send FLAGS and PERMANENTFLAGS."""
         selected = self.mailbox()
         keywords = self.spellings.spell(sorted(selected.keywords))

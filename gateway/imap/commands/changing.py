@@ -88,7 +88,7 @@ async def _send_flags(
         number = selected.map.number(change.uid)
         if not silent:
             told = selected.flags_of(change.uid, change.keywords, change.deleted)
-            connection.tell_flags(number, change.uid, told, change.modseq, by_uid=by_uid)
+            connection.send_flags(number, change.uid, told, change.modseq, by_uid=by_uid)
         elif "CONDSTORE" in connection.enabled:
             connection.out.untagged(f"{number} FETCH (UID {change.uid} MODSEQ ({change.modseq}))")
         await connection.out.drain()

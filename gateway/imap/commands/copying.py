@@ -112,7 +112,7 @@ async def _copy(transfer: _Transfer, ranges: uids.Ranges, by_uid: bool) -> str:
     except (MailraftError, NoError):
         await transfer.roll_back()
         with suppress(MailraftError):  # The expunges let the client correct its command.
-            await transfer.connection.tell_news(expunges=True)
+            await transfer.connection.send_updates(expunges=True)
         raise
     return f"{transfer.response_code()} Copied" if transfer.new_uids else "No messages to copy"
 

@@ -36,7 +36,7 @@ async def _fetch(connection: Connection, command: c.Fetch) -> str:
     selected = connection.mailbox()
     if command.vanished and "QRESYNC" not in connection.enabled:
         raise BadError("VANISHED requires ENABLE QRESYNC")
-    await connection.tell_news(expunges=command.numbers.by_uid)
+    await connection.send_updates(expunges=command.numbers.by_uid)
     items = list(command.items)
     if any(each.name == "MODSEQ" for each in items) or command.changed_since is not None:
         connection.enable_condstore()
@@ -55,12 +55,12 @@ async def _fetch(connection: Connection, command: c.Fetch) -> str:
         ranges = uids.common(ranges, uids.of(each.uid for each in changes))
         if command.vanished and gone:
             connection.out.untagged("VANISHED (EARLIER) ", uids.written(gone))
-    if await tell_messages(connection, ranges, items, seen) < uids.count(ranges):
+    if await send_messages(connection, ranges, items, seen) < uids.count(ranges):
         return "[EXPUNGEISSUED] Some of the requested messages no longer exist"
     return "Fetched"
 
 
-async def tell_messages(
+async def send_messages(
     connection: Connection, ranges: uids.Ranges, items: Sequence[FetchItem], seen: bool
 ) -> int:
     """Send a FETCH response for each message that still exists, and return their number.
@@ -106,7 +106,7 @@ async def _send_table(
 def _flags(connection: Connection, rising: list[int], stored: list[bytes]) -> list[bytes]:
     """Return the flag lists of messages as this client sees them, after announcing new keywords."""
     names = {each: flags.read(each) for each in set(stored)}
-    connection.tell_keywords(flag for each in names.values() for flag in each)
+    connection.send_new_keywords(flag for each in names.values() for flag in each)
     spelled = {each: connection.spellings.spell(names[each]) for each in names}
     plain = {each: f"({' '.join(spelled[each])})".encode() for each in names}
     lists = [plain[each] for each in stored]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mailraft.client.paths import SEPARATOR
-from mailraft.gateway.imap.commands.mailboxes import tell_status
+from mailraft.gateway.imap.commands.mailboxes import send_status
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
@@ -60,7 +60,7 @@ async def _list(connection: Connection, command: c.ListMailboxes) -> str:
             ' ("CHILDINFO" ("SUBSCRIBED"))' if path in with_child_info else "",
         )
         if command.status and path in selected and path in found.by_path:
-            await tell_status(connection, path, found.by_path[path], command.status)
+            await send_status(connection, path, found.by_path[path], command.status)
         await connection.out.drain()
     return f"{verb} completed"
 

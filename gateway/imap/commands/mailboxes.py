@@ -149,7 +149,7 @@ async def _namespace(connection: Connection, _: c.Namespace) -> str:
     return "NAMESPACE completed"
 
 
-async def tell_status(
+async def send_status(
     connection: Connection, path: str, mailbox: mailbox_pb2.Mailbox, items: tuple[str, ...]
 ) -> None:
     """Send an untagged STATUS response."""
@@ -187,7 +187,7 @@ async def _status(connection: Connection, command: c.Status) -> str:
     if "HIGHESTMODSEQ" in command.items:
         connection.enable_condstore()
     mailbox = await folders.find(connection.mail, connection.account, command.mailbox)
-    await tell_status(connection, command.mailbox, mailbox, command.items)
+    await send_status(connection, command.mailbox, mailbox, command.items)
     return "STATUS completed"
 
 

@@ -6,8 +6,8 @@ from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from mailraft.client.paths import SEPARATOR
-from mailraft.gateway.imap.commands.fetching import tell_messages
-from mailraft.gateway.imap.commands.mailboxes import tell_status
+from mailraft.gateway.imap.commands.fetching import send_messages
+from mailraft.gateway.imap.commands.mailboxes import send_status
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import folders, uids
@@ -73,7 +73,7 @@ class _Notifier:
     async def send_events(self, idling: bool) -> None:
         connection, group = self._connection, self._selected_group
         if connection.selected is not None and group is not None and group.events:
-            await connection.tell_news(
+            await connection.send_updates(
                 expunges=idling or group.kind == "SELECTED",
                 flag_changes="FLAGCHANGE" in group.events,
             )
@@ -85,7 +85,7 @@ class _Notifier:
 
     async def send_new_messages(self, arrived: uids.Ranges) -> None:
         if self._selected_group is not None and self._selected_group.items:
-            await tell_messages(self._connection, arrived, self._selected_group.items, seen=False)
+            await send_messages(self._connection, arrived, self._selected_group.items, seen=False)
 
     async def _send_name_events(self, before: folders.Folders) -> None:
         """Report created, deleted and renamed mailboxes (section 5.4)."""
@@ -164,7 +164,7 @@ class _Notifier:
         if "FLAGCHANGE" in events:
             items += ("UIDVALIDITY", "UNSEEN", "HIGHESTMODSEQ")
         if items and (connection.selected is None or connection.selected.mailbox_id != mailbox.id):
-            await tell_status(connection, path, mailbox, items)
+            await send_status(connection, path, mailbox, items)
             await connection.out.drain()
 
 

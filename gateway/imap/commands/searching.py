@@ -94,7 +94,7 @@ async def _find(
         raise BadCharsetError
     # An EXPUNGE response would change the meaning of the sequence numbers in the key.
     has_sequence_numbers = any(each.numbers and not each.numbers.by_uid for each in walk(key))
-    await connection.tell_news(expunges=by_uid and not has_sequence_numbers)
+    await connection.send_updates(expunges=by_uid and not has_sequence_numbers)
     if _has_modseq_key(key):
         connection.enable_condstore()
     return await matching(connection.mail, connection.mailbox(), key)

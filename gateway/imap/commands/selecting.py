@@ -50,10 +50,10 @@ async def _select(connection: Connection, command: c.Select) -> str:
     else:
         # No message is recent in a mailbox that no session has selected before.
         first = connection.recent.first(selected.key, selected.uid_next)
-        connection.tell_recent([(first, selected.uid_next)])
+        connection.send_recent([(first, selected.uid_next)])
         if number := selected.map.number(first_unseen):
             out.untagged(f"OK [UNSEEN {number}] First unseen message")
-    connection.tell_all_flags()
+    connection.send_all_flags()
     out.untagged(f"OK [UIDVALIDITY {selected.uid_validity}] UIDs are valid")
     out.untagged(f"OK [UIDNEXT {selected.uid_next}] The next UID")
     connection.send_highest_modseq()

@@ -75,12 +75,12 @@ class Updates:
         """Remove all update contexts, because the mailbox is being closed."""
         self._searches.clear()
 
-    def tell_vanished(self, selected: Selected, gone: uids.Ranges) -> None:
+    def send_vanished(self, selected: Selected, gone: uids.Ranges) -> None:
         """Report expunged messages, while their sequence numbers are still valid."""
         for search in self._searches.values():
             self._tell(selected, search, uids.without(search.found, gone))
 
-    async def tell_news(self, selected: Selected, news: News) -> None:
+    async def send_updates(self, selected: Selected, news: News) -> None:
         """Search the new and changed messages, and report how the results have changed."""
         for search in list(self._searches.values()):
             changed = uids.of([*news.own, *(each.uid for each in news.changed)])
