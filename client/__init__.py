@@ -32,16 +32,6 @@ from mailraft.client.sync.client import Client
 from mailraft.client.watching import WatchList
 from mailraft.wire import errors
 from mailraft.wire.errors import MailraftError
-from mailraft.wire.moved import keep_names
-
-# Up to 0.3.0 both clients lay in one folder.
-keep_names(
-    {
-        f"{__name__}.{before}_{module}": f"{__name__}.{now}.{module}"
-        for before, now in (("async", "aio"), ("sync", "sync"))
-        for module in ("base", "bodies", "changes", "client", "mutations", "transport")
-    }
-)
 
 __all__ = [
     "Ack",

@@ -3,3 +3,5 @@
 Built on mailraft.client alone. Any number of gateways run side by side: what they know is in the
 cluster.
 """
+
+import mailraft.wire  # noqa: F401 (installs the import names of earlier releases)

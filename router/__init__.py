@@ -1,1 +1,3 @@
-"""Finds the node for each request, in the router process and in AsyncClient."""
+"""Routes each request to a node. Used by the router process and by both clients."""
+
+import mailraft.wire  # noqa: F401 (installs the import names of earlier releases)
