@@ -20,8 +20,7 @@ from typing import Final
 
 from bench import figures
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
     CompactLog,
@@ -33,6 +32,7 @@ from mailraft.node.interfaces import (
     View,
     replica_id,
 )
+from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.queries import queries
 from mailraft.v1 import message_pb2

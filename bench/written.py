@@ -19,8 +19,7 @@ from typing import Final, NamedTuple
 
 from bench import figures
 from bench.harness import MIB
-from mailraft.node.engine.store import BIRTH_INDEX, Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
     CompactLog,
@@ -32,6 +31,7 @@ from mailraft.node.interfaces import (
     Put,
     replica_id,
 )
+from mailraft.node.engine.store import BIRTH_INDEX, Store
 from mailraft.node.operating.disk_space import GARBAGE_RATIO
 
 GIB: Final = 1 << 30

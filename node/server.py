@@ -26,12 +26,7 @@ from mailraft.internal.v1 import (
     recovery_service_pb2_grpc,
 )
 from mailraft.node import services
-from mailraft.node.consensus.host import Host
-from mailraft.node.consensus.settings import Settings
-from mailraft.node.engine.errors import CorruptionError, DiskError, FileDamagedError
-from mailraft.node.engine.files import quarantine
-from mailraft.node.engine.options import StoreOptions
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     MAP_FILE,
     META_GROUP,
     ClusterView,
@@ -39,6 +34,11 @@ from mailraft.node.interfaces import (
     ReplicaId,
     StateMachine,
 )
+from mailraft.node.consensus.host import Host
+from mailraft.node.consensus.settings import Settings
+from mailraft.node.engine.errors import CorruptionError, DiskError, FileDamagedError
+from mailraft.node.engine.files import quarantine
+from mailraft.node.engine.options import StoreOptions
 from mailraft.node.operating.backup import BackupService
 from mailraft.node.operating.control import ControlService
 from mailraft.node.operating.disk_space import (

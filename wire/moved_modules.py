@@ -33,6 +33,7 @@ MOVED_MODULES = {
     "cluster.runfile": "cluster.local.runfile",
     "cluster.settings": "cluster.process.settings",
     "cluster.versions": "cluster.operate.versions",
+    "node.interfaces": "node.common.interfaces",
     "wire.access": "wire.server.access",
     "wire.accounts": "wire.server.accounts",
     "wire.admission": "wire.server.callers",

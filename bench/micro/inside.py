@@ -11,10 +11,7 @@ from typing import Any
 from bench.micro.work import ACCOUNTS, BATCH, account, requests
 from mailraft.client.ids import request_ids
 from mailraft.internal.v1 import command_pb2, raft_pb2
-from mailraft.node.consensus.host import Host
-from mailraft.node.consensus.messages import AppliedUpTo, Event, PeerUp, Propose, Received
-from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
     Configuration,
@@ -23,6 +20,9 @@ from mailraft.node.interfaces import (
     Proposal,
     replica_id,
 )
+from mailraft.node.consensus.host import Host
+from mailraft.node.consensus.messages import AppliedUpTo, Event, PeerUp, Propose, Received
+from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.replica.proposals import Committed
 from mailraft.node.replica.shard import Leadership

@@ -11,8 +11,8 @@ import grpc
 from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.operate.operator import Operator
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc
+from mailraft.node.common.interfaces import META_GROUP
 from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import META_GROUP
 from mailraft.v1 import cluster_pb2, job_pb2
 from mailraft.wire.credentials import open_channel
 

@@ -14,9 +14,9 @@ from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.restoring.account import account_at, account_ids, raw_of
 from mailraft.cluster.backup.restoring.replay import ShardAt
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.interfaces import Entry, EntryKind
 from mailraft.node.engine import keys
 from mailraft.node.engine.snapshot import BODY_FAMILY, Pack
-from mailraft.node.interfaces import Entry, EntryKind
 from mailraft.wire import bodies
 
 # What is told by name; the rest is counted.

@@ -17,7 +17,7 @@ from mailraft.cluster.control.upgrades import enabled, level_to_enable
 from mailraft.cluster.meta import settings, state
 from mailraft.cluster.topology.zones import Node, PlacementError, Topology
 from mailraft.internal.v1 import control_pb2, meta_pb2
-from mailraft.node.interfaces import node_of
+from mailraft.node.common.interfaces import node_of
 from mailraft.node.services.base import Call, Service, service
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 from mailraft.wire import errors

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from mailraft.cluster.meta import machine
 from mailraft.cluster.topology.maps import ClusterMaps
 from mailraft.internal.v1 import meta_pb2
-from mailraft.node.interfaces import META_GROUP, View, node_of
+from mailraft.node.common.interfaces import META_GROUP, View, node_of
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert

@@ -10,7 +10,7 @@ from __future__ import annotations
 from mailraft.cluster.control.observed import Action, Advance, Change, HandOver, Observed
 from mailraft.cluster.control.progress import advanced, cancelling, finished
 from mailraft.internal.v1 import control_pb2, meta_pb2
-from mailraft.node.interfaces import GroupId, ReplicaId, node_of
+from mailraft.node.common.interfaces import GroupId, ReplicaId, node_of
 from mailraft.v1 import cluster_pb2, job_pb2
 
 # As node.consensus.membership.PROMOTION_LAG_ENTRIES: a leader refuses to promote below it.

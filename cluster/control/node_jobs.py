@@ -13,7 +13,7 @@ from mailraft.cluster.control.progress import advanced, finished
 from mailraft.cluster.topology.placement import Move, Placement, moves, target
 from mailraft.cluster.topology.zones import Node, PlacementError
 from mailraft.internal.v1 import meta_pb2
-from mailraft.node.interfaces import META_GROUP, GroupId, node_of
+from mailraft.node.common.interfaces import META_GROUP, GroupId, node_of
 from mailraft.v1 import cluster_pb2, job_pb2
 
 META_REPLICATION = 3

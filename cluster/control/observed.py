@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from mailraft.internal.v1 import control_pb2, meta_pb2
-from mailraft.node.interfaces import GroupId, ReplicaId
+from mailraft.node.common.interfaces import GroupId, ReplicaId
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
 # Reports come twice a second; one that is so old says nothing about now.

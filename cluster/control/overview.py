@@ -10,8 +10,8 @@ from mailraft.cluster.control.observed import Observed
 from mailraft.cluster.control.upgrades import enabled
 from mailraft.cluster.topology.zones import Node
 from mailraft.internal.v1 import control_pb2
+from mailraft.node.common.interfaces import META_GROUP, node_of
 from mailraft.node.engine.backend import DiskUsage
-from mailraft.node.interfaces import META_GROUP, node_of
 from mailraft.node.operating.disk_space import nearly_full
 from mailraft.v1 import admin_pb2, cluster_pb2
 

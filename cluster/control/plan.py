@@ -23,7 +23,7 @@ from mailraft.cluster.control.observed import (
 from mailraft.cluster.topology.leaders import spread_leaders
 from mailraft.cluster.topology.zones import Node, PlacementError, Topology
 from mailraft.internal.v1 import control_pb2
-from mailraft.node.interfaces import META_GROUP, node_of
+from mailraft.node.common.interfaces import META_GROUP, node_of
 from mailraft.node.peers.clocks import SKEW_MS_MAX
 from mailraft.node.recovery import forcing
 from mailraft.v1 import cluster_pb2

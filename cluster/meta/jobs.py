@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from mailraft.cluster.meta import nodes
 from mailraft.cluster.meta.state import FINISHED, job_id, job_number
 from mailraft.internal.v1 import meta_pb2
+from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import replica_id
 from mailraft.node.mailstore.errors import Refused, bad_field, limit_reached
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import cluster_pb2, error_pb2, job_pb2

@@ -6,8 +6,7 @@ from collections.abc import Callable, Sequence
 
 from mailraft.cluster.meta import jobs, levels, nodes, settings
 from mailraft.internal.v1 import meta_pb2, record_pb2
-from mailraft.node.engine import keys
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     META_GROUP,
     Applied,
     Entry,
@@ -16,6 +15,7 @@ from mailraft.node.interfaces import (
     View,
     node_of,
 )
+from mailraft.node.engine import keys
 from mailraft.node.mailstore import shard_clock
 from mailraft.node.mailstore.errors import Refused, UnknownFormatError, bad_field
 from mailraft.node.mailstore.transaction import Transaction

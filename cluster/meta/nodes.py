@@ -7,8 +7,8 @@ import re
 from mailraft.cluster.meta.state import FINISHED
 from mailraft.cluster.topology.addresses import split_address
 from mailraft.internal.v1 import meta_pb2
+from mailraft.node.common.interfaces import node_of
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import node_of
 from mailraft.node.mailstore.errors import Refused, bad_field, limit_reached
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import cluster_pb2, error_pb2

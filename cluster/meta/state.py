@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mailraft.internal.v1 import meta_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.v1 import cluster_pb2, job_pb2
 from mailraft.wire import feature_levels
 from mailraft.wire.slots import SLOTS

@@ -21,7 +21,7 @@ from mailraft.cluster.operate.nodes import ASK_S_MAX, Nodes
 from mailraft.cluster.operate.operator import Operator
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.internal.v1 import recovery_service_pb2_grpc
-from mailraft.node.interfaces import META_GROUP, GroupId, ReplicaId, node_of
+from mailraft.node.common.interfaces import META_GROUP, GroupId, ReplicaId, node_of
 from mailraft.node.recovery import forcing
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors

@@ -10,7 +10,7 @@ from functools import cached_property
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.cluster.operate.nodes import Nodes, leaders
 from mailraft.cluster.operate.operator import Operator
-from mailraft.node.interfaces import META_GROUP
+from mailraft.node.common.interfaces import META_GROUP
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials

@@ -64,8 +64,8 @@ class Server(Protocol):
 def run_node(settings: NodeSettings) -> int:
     """Run one storage node until it is told to stop; returns the exit status."""
     key = _configure_logs(settings, process="node", node=settings.node)
+    from mailraft.node.common.interfaces import LogCorruptError
     from mailraft.node.engine.errors import EngineError
-    from mailraft.node.interfaces import LogCorruptError
 
     refusals = (OSError, EngineError, LogCorruptError)
     return _run(_serve(lambda: _build_node(settings, key), settings, refusals))

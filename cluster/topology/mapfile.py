@@ -19,8 +19,8 @@ from mailraft.cluster.errors import MapFileError, TooOldError
 from mailraft.cluster.topology.addresses import split_address
 from mailraft.cluster.topology.placement import place
 from mailraft.cluster.topology.zones import Node, PlacementError
+from mailraft.node.common.interfaces import META_GROUP, node_of, replica_id
 from mailraft.node.engine.files.watermark import sync_path
-from mailraft.node.interfaces import META_GROUP, node_of, replica_id
 from mailraft.router.ring import slot_ranges
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import feature_levels

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from mailraft.cluster.errors import MapFileError
 from mailraft.cluster.topology import mapfile
-from mailraft.node.interfaces import MAP_FILE, Configuration, GroupId, Peer, ReplicaId
+from mailraft.node.common.interfaces import MAP_FILE, Configuration, GroupId, Peer, ReplicaId
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import feature_levels
 from mailraft.wire.slots import SLOTS

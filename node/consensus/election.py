@@ -9,9 +9,9 @@ its term rises, so that one that was cut off does not depose a healthy leader wh
 from __future__ import annotations
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import ReplicaId
 from mailraft.node.consensus.heartbeat import Peers
 from mailraft.node.consensus.raft import CANDIDATE, FOLLOWER, LEADER, Node, Raft, surroundings
-from mailraft.node.interfaces import ReplicaId
 
 _AT_ONCE = -1.0  # a delay that has always passed
 

@@ -18,6 +18,14 @@ from __future__ import annotations
 import math
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import (
+    GroupId,
+    LogReader,
+    LogWrite,
+    SaveHardState,
+    StoredLog,
+    node_of,
+)
 from mailraft.node.consensus.amnesia import Amnesia
 from mailraft.node.consensus.election import Election
 from mailraft.node.consensus.heartbeat import Peers
@@ -49,14 +57,6 @@ from mailraft.node.consensus.replication import Appends, Followers
 from mailraft.node.consensus.settings import Settings
 from mailraft.node.consensus.snapshots import Snapshots
 from mailraft.node.consensus.transfer import Transfers
-from mailraft.node.interfaces import (
-    GroupId,
-    LogReader,
-    LogWrite,
-    SaveHardState,
-    StoredLog,
-    node_of,
-)
 
 # Whoever asks these may be a member by a configuration that is not here yet (thesis section 4.1);
 # what answers them counts for members only.

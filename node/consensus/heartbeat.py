@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import GroupId, ReplicaId, node_of
 from mailraft.node.consensus.messages import NodeNumber
-from mailraft.node.interfaces import GroupId, ReplicaId, node_of
 
 Led = tuple[tuple[GroupId, int, ReplicaId], ...]  # (group, term, leader), ascending
 NEVER_S = float("-inf")

@@ -15,6 +15,15 @@ from dataclasses import replace
 from random import Random
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import (
+    Configuration,
+    GroupId,
+    LogReader,
+    LogWrite,
+    ReplicaId,
+    StoredLog,
+    node_of,
+)
 from mailraft.node.consensus.frames import AwaitingFlush, Frames
 from mailraft.node.consensus.group import Group
 from mailraft.node.consensus.heartbeat import Incoming, Outgoing, Peers
@@ -44,15 +53,6 @@ from mailraft.node.consensus.messages import (
 )
 from mailraft.node.consensus.raft import LEADER, surroundings
 from mailraft.node.consensus.settings import Settings
-from mailraft.node.interfaces import (
-    Configuration,
-    GroupId,
-    LogReader,
-    LogWrite,
-    ReplicaId,
-    StoredLog,
-    node_of,
-)
 from mailraft.node.replica.quorum_reads import Position
 
 FLUSH_MEMORY = 0.9  # of the longest wait, with each write that took less

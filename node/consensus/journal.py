@@ -10,9 +10,7 @@ from collections import OrderedDict, deque
 from dataclasses import dataclass
 from typing import overload
 
-from mailraft.node.consensus.compaction import LogSizes
-from mailraft.node.engine.records import configuration_of
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     CompactLog,
     Configuration,
@@ -30,6 +28,8 @@ from mailraft.node.interfaces import (
     StoredLog,
     TruncateLog,
 )
+from mailraft.node.consensus.compaction import LogSizes
+from mailraft.node.engine.records import configuration_of
 
 # Entries kept in memory behind the end of the log, for followers that keep up and for apply.
 TAIL_BYTES_MAX = 4 * 1024 * 1024

@@ -11,11 +11,11 @@ an empty configuration, and never campaigns.
 from __future__ import annotations
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import Configuration, EntryKind
 from mailraft.node.consensus.journal import Draft
 from mailraft.node.consensus.messages import ChangeConfiguration
 from mailraft.node.consensus.raft import FOLLOWER, LEADER, Node, Raft
 from mailraft.node.consensus.replication import Followers
-from mailraft.node.interfaces import Configuration, EntryKind
 
 CONFIGURATION_FORMAT = 1
 # How far behind a learner may be that is to vote: less than travels in an instant.

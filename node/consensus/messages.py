@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import Entry, EntryKind, GroupId, LogBase, LogWrite, ReplicaId
 from mailraft.node.engine.files.checksum import entry_checksum
-from mailraft.node.interfaces import Entry, EntryKind, GroupId, LogBase, LogWrite, ReplicaId
 
 NodeNumber = int
 Token = int  # names a proposal; chosen by the caller, unique while it is open

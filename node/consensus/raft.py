@@ -21,9 +21,9 @@ from pysyncobj.node import Node as PysyncobjNode  # noqa: TID251
 from pysyncobj.transport import Transport  # noqa: TID251
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import Configuration, Entry, GroupId, ReplicaId
 from mailraft.node.consensus.journal import Draft, Journal
 from mailraft.node.consensus.settings import Settings
-from mailraft.node.interfaces import Configuration, Entry, GroupId, ReplicaId
 
 PYSYNCOBJ_VERSION = "0.3.17"
 

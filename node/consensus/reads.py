@@ -15,10 +15,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import ReplicaId
 from mailraft.node.consensus.messages import ReadReady, ReadRefused, Token
 from mailraft.node.consensus.raft import LEADER, Node, Raft, surroundings
 from mailraft.node.consensus.replication import Followers
-from mailraft.node.interfaces import ReplicaId
 
 # Requests of one follower that a leader remembers; a follower shares one among all its readers.
 REQUESTS_A_FOLLOWER_MAX = 8

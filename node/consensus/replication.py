@@ -15,10 +15,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import Entry, node_of
 from mailraft.node.consensus.heartbeat import Peers
 from mailraft.node.consensus.messages import entries_from_wire, entry_to_wire
 from mailraft.node.consensus.raft import LEADER, Node, Raft, surroundings
-from mailraft.node.interfaces import Entry, node_of
 
 
 class ConsensusError(Exception):

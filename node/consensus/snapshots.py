@@ -6,11 +6,11 @@ that is handed what another one had applied. The way between is the caller's.
 
 from __future__ import annotations
 
+from mailraft.node.common.interfaces import LogBase, ReplicaId
 from mailraft.node.consensus.compaction import compact_through
 from mailraft.node.consensus.messages import SnapshotArrived, SnapshotWanted
 from mailraft.node.consensus.raft import LEADER, Node, Raft
 from mailraft.node.consensus.replication import Appends, ConsensusError, Followers
-from mailraft.node.interfaces import LogBase, ReplicaId
 
 
 class Snapshots:

@@ -10,10 +10,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import ReplicaId
 from mailraft.node.consensus.messages import Propose
 from mailraft.node.consensus.raft import LEADER, Node, Raft, surroundings
 from mailraft.node.consensus.replication import Followers
-from mailraft.node.interfaces import ReplicaId
 
 
 @dataclass(slots=True)

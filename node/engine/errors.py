@@ -2,7 +2,7 @@
 
 A DiskError, CorruptionError or LostWritesError is never tried again on the same handle: the
 runtime ends the process, and the replicas concerned step aside. LogCorruptError (damage in one
-group's log) is in mailraft.node.interfaces, since consensus catches it.
+group's log) is in mailraft.node.common.interfaces, since consensus catches it.
 """
 
 from __future__ import annotations

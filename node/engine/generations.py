@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import weakref
 
+from mailraft.node.common.interfaces import Effects, GroupId
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend, Batch
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.records import AppliedPosition, GroupBirth
 from mailraft.node.engine.view import StateView
-from mailraft.node.interfaces import Effects, GroupId
 
 _Key = tuple[GroupId, int]
 

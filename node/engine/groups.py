@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from mailraft.node.common.interfaces import GroupId, HardState
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend
 from mailraft.node.engine.errors import UnknownGroupError
 from mailraft.node.engine.files.checksum import EMPTY_DIGEST
 from mailraft.node.engine.records import AppliedPosition, GroupBirth
-from mailraft.node.interfaces import GroupId, HardState
 
 FIRST_GENERATION = 1  # 0 is what a record without the field says
 

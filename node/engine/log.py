@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.node.engine import keys, records
-from mailraft.node.engine.backend import Backend
-from mailraft.node.engine.errors import CorruptionError
-from mailraft.node.engine.groups import GroupState
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     ENTRY_OVERHEAD_BYTES,
     Configuration,
     Entry,
@@ -17,6 +13,10 @@ from mailraft.node.interfaces import (
     GroupId,
     StoredLog,
 )
+from mailraft.node.engine import keys, records
+from mailraft.node.engine.backend import Backend
+from mailraft.node.engine.errors import CorruptionError
+from mailraft.node.engine.groups import GroupState
 
 SAMPLES = 16
 

@@ -8,9 +8,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from mailraft.internal.v1 import raft_pb2, record_pb2
-from mailraft.node.engine.errors import CorruptionError, UnknownFormatError
-from mailraft.node.engine.files.checksum import entry_checksum
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     Configuration,
     Entry,
     EntryKind,
@@ -19,6 +17,8 @@ from mailraft.node.interfaces import (
     LogCorruptError,
     ReplicaId,
 )
+from mailraft.node.engine.errors import CorruptionError, UnknownFormatError
+from mailraft.node.engine.files.checksum import entry_checksum
 from mailraft.wire import feature_levels
 
 FORMAT = 1

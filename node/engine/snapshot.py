@@ -13,11 +13,11 @@ from typing import Final
 
 import google_crc32c
 
+from mailraft.node.common.interfaces import GroupId
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend, Table
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.records import AppliedPosition
-from mailraft.node.interfaces import GroupId
 
 # A pack is cut behind the row that passes one of these: about 3 ms of the loop at most.
 PACK_BYTES: Final = 256 * 1024

@@ -14,6 +14,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self
 
+from mailraft.node.common.interfaces import (
+    ApplyWrite,
+    Configuration,
+    GroupId,
+    LogBase,
+    ReplicaId,
+    StoredLog,
+    Write,
+)
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend, Batch, DiskUsage, Watermark
 from mailraft.node.engine.errors import (
@@ -35,15 +44,6 @@ from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.snapshot import SnapshotSink, SnapshotSource
 from mailraft.node.engine.view import StateView
 from mailraft.node.engine.writes import carry_out, put_group
-from mailraft.node.interfaces import (
-    ApplyWrite,
-    Configuration,
-    GroupId,
-    LogBase,
-    ReplicaId,
-    StoredLog,
-    Write,
-)
 from mailraft.node.runtime import failpoints
 
 # Raft's log begins behind a first entry that every replica is born with (pysyncobj's index 1).

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from mailraft.node.common.interfaces import Delete, DeleteRange, Effects, Put, Rows
 from mailraft.node.engine import keys
 from mailraft.node.engine.backend import Backend, Pinned
-from mailraft.node.interfaces import Delete, DeleteRange, Effects, Put, Rows
 
 # Rows of one shard that are kept in memory: the accounts and mailboxes that were read last. Past it
 # the one that came first goes. Larger rows are read again.

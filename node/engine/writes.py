@@ -12,14 +12,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final, assert_never
 
-from mailraft.node.engine import keys, records
-from mailraft.node.engine.backend import Backend, Batch
-from mailraft.node.engine.errors import InvalidWriteError
-from mailraft.node.engine.files.checksum import chain_digest
-from mailraft.node.engine.generations import Generations
-from mailraft.node.engine.groups import GroupState
-from mailraft.node.engine.records import AppliedPosition
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
     CompactLog,
@@ -36,6 +29,13 @@ from mailraft.node.interfaces import (
     TruncateLog,
     Write,
 )
+from mailraft.node.engine import keys, records
+from mailraft.node.engine.backend import Backend, Batch
+from mailraft.node.engine.errors import InvalidWriteError
+from mailraft.node.engine.files.checksum import chain_digest
+from mailraft.node.engine.generations import Generations
+from mailraft.node.engine.groups import GroupState
+from mailraft.node.engine.records import AppliedPosition
 from mailraft.node.runtime import failpoints
 
 # Replicas are never all at one index. What they compare are the digests of the applied indexes that

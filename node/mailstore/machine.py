@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from mailraft.internal.v1 import command_pb2, record_pb2
-from mailraft.node.interfaces import Applied, Entry, EntryKind, Proposal, View
+from mailraft.node.common.interfaces import Applied, Entry, EntryKind, Proposal, View
 from mailraft.node.mailstore import native_run, rules, shard_clock
 from mailraft.node.mailstore.accounts import (
     account_delete,

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from mailraft.internal.v1.native_pb2 import NativeApplied, NativeRows
+from mailraft.node.common.interfaces import Entry, Rows, View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import Entry, Rows, View
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.native.library import core

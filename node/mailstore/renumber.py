@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import Effect, Put, View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import Effect, Put, View
 from mailraft.node.mailstore import rules
 
 # More than were lost of one mailbox, or of one account, while its shard was on its way to be.

@@ -8,8 +8,8 @@ alone says whether its answer is still remembered.
 from __future__ import annotations
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.errors import Refused, bad_field
 from mailraft.node.mailstore.transaction import Transaction

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
-from mailraft.node.interfaces import Delete, DeleteBody, DeleteRange, Effect, Put, View
+from mailraft.node.common.interfaces import Delete, DeleteBody, DeleteRange, Effect, Put, View
 from mailraft.node.mailstore import rules
 
 M = TypeVar("M", bound=Message)

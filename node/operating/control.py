@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, raft_pb2
-from mailraft.node.interfaces import ClusterView, GroupId
+from mailraft.node.common.interfaces import ClusterView, GroupId
 from mailraft.node.operating.disk_space import DiskSpace
 from mailraft.node.operating.sizes import ShardSizes
 from mailraft.node.operating.throttle import LoopLag

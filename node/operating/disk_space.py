@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.common.interfaces import ReplicaId, node_of
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.errors import DiskError
-from mailraft.node.interfaces import ReplicaId, node_of
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)

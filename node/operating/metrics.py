@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from mailraft.node.interfaces import node_of
+from mailraft.node.common.interfaces import node_of
 from mailraft.node.native.library import core
 
 if TYPE_CHECKING:  # they count with NodeMetrics

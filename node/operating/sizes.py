@@ -7,9 +7,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import GroupId, View
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError
-from mailraft.node.interfaces import GroupId, View
 
 # A step takes about 2 ms, and there are two a second: 100,000 accounts take a quarter of an hour.
 ACCOUNTS_A_STEP = 50

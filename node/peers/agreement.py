@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from mailraft.node.interfaces import ReplicaId
+from mailraft.node.common.interfaces import ReplicaId
 
 Digests = Sequence[tuple[int, bytes]]  # applied index, digest
 

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 import grpc
 
-from mailraft.node.interfaces import ClusterView
+from mailraft.node.common.interfaces import ClusterView
 from mailraft.wire import feature_levels
 
 

@@ -14,8 +14,8 @@ from mailraft.internal.v1 import (
     raft_pb2,
     snapshot_pb2,
 )
+from mailraft.node.common.interfaces import ClusterView
 from mailraft.node.consensus.messages import Received
-from mailraft.node.interfaces import ClusterView
 from mailraft.node.peers.clocks import PeerClocks
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.peers.identity import Introduction, misdirected, refuse_impostor, too_old

@@ -16,10 +16,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from mailraft.internal.v1 import recovery_service_pb2 as pb
+from mailraft.node.common.interfaces import GroupId, ReplicaId
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.files.quarantine import Aside
 from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import GroupId, ReplicaId
 from mailraft.node.recovery import copy_reader
 
 log = logging.getLogger(__name__)

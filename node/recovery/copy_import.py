@@ -12,10 +12,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 from mailraft.internal.v1 import raft_pb2, snapshot_pb2
-from mailraft.node.consensus.messages import entries_from_wire
-from mailraft.node.engine.records import AppliedPosition, decode_configuration
-from mailraft.node.engine.snapshot import SnapshotSink, Totals
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     Configuration,
     Entry,
@@ -27,6 +24,9 @@ from mailraft.node.interfaces import (
     SaveHardState,
     Write,
 )
+from mailraft.node.consensus.messages import entries_from_wire
+from mailraft.node.engine.records import AppliedPosition, decode_configuration
+from mailraft.node.engine.snapshot import SnapshotSink, Totals
 from mailraft.node.recovery import copy_reader
 from mailraft.node.recovery.copies import UnreadableCopyError
 from mailraft.node.runtime.loop import Runtime

@@ -11,8 +11,7 @@ compares positions (backups, archives, blob ids) compares histories by it.
 
 from __future__ import annotations
 
-from mailraft.node.engine.records import encode_configuration
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     Configuration,
     Entry,
@@ -26,6 +25,7 @@ from mailraft.node.interfaces import (
     Succeed,
     Write,
 )
+from mailraft.node.engine.records import encode_configuration
 
 # The upper half of a configuration's version counts how often it was forced.
 FORCED_VERSION = 1 << 32

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import logging
 
+from mailraft.node.common.interfaces import ClusterView, GroupId, LogCorruptError
 from mailraft.node.engine.errors import EngineError
-from mailraft.node.interfaces import ClusterView, GroupId, LogCorruptError
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.recovery.copies import Copies
 from mailraft.node.recovery.forcing import times_forced

@@ -14,12 +14,7 @@ from typing import Any, TypeVar
 import grpc
 
 from mailraft.internal.v1 import record_pb2, recovery_service_pb2, recovery_service_pb2_grpc
-from mailraft.node.consensus.messages import DamagedEntryError
-from mailraft.node.engine import keys
-from mailraft.node.engine.errors import EngineError
-from mailraft.node.engine.records import encode_configuration
-from mailraft.node.engine.snapshot import SnapshotDamagedError
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     META_GROUP,
     ClusterView,
     Configuration,
@@ -28,6 +23,11 @@ from mailraft.node.interfaces import (
     ReplicaId,
     replica_id,
 )
+from mailraft.node.consensus.messages import DamagedEntryError
+from mailraft.node.engine import keys
+from mailraft.node.engine.errors import EngineError
+from mailraft.node.engine.records import encode_configuration
+from mailraft.node.engine.snapshot import SnapshotDamagedError
 from mailraft.node.recovery import forcing
 from mailraft.node.recovery.copies import Copies, UnreadableCopyError
 from mailraft.node.recovery.copy_import import ImportedCopy, import_copy

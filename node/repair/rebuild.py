@@ -11,11 +11,11 @@ import logging
 from collections.abc import Callable
 from pathlib import Path
 
+from mailraft.node.common.interfaces import ClusterView, Configuration
 from mailraft.node.engine.errors import CorruptionError, FileDamagedError, LostWritesError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.engine.store import DATABASE_FOLDER, WATERMARK_FILE, Store
-from mailraft.node.interfaces import ClusterView, Configuration
 
 log = logging.getLogger(__name__)
 

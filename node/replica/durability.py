@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
-from mailraft.node.interfaces import ReplicaId
+from mailraft.node.common.interfaces import ReplicaId
 
 # Calls of one replica that wait; past it callers get OVERLOADED.
 WAITS_MAX = 8_192

@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import Set
 from dataclasses import dataclass, field
 
-from mailraft.node.interfaces import Proposal
+from mailraft.node.common.interfaces import Proposal
 from mailraft.node.replica.commands import accounts_of, messages_of
 from mailraft.node.runtime.timing import EntryTimes
 from mailraft.wire import errors

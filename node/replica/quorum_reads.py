@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from mailraft.node.interfaces import ReplicaId
+from mailraft.node.common.interfaces import ReplicaId
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mailraft.node.interfaces import GroupId, ReplicaId, node_of
+from mailraft.node.common.interfaces import GroupId, ReplicaId, node_of
 from mailraft.node.replica.durability import Shortfall
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors

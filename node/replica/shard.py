@@ -14,8 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakValueDictionary
 
-from mailraft.node.consensus.messages import Propose
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     Applied,
     Effect,
     Entry,
@@ -29,6 +28,7 @@ from mailraft.node.interfaces import (
     StateMachine,
     View,
 )
+from mailraft.node.consensus.messages import Propose
 from mailraft.node.replica import refusals
 from mailraft.node.replica.commands import repeats, request_of
 from mailraft.node.replica.durability import WAITS_MAX, DiskWaits, Need, only

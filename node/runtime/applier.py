@@ -16,8 +16,7 @@ from functools import partial
 
 from google.protobuf.message import DecodeError
 
-from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     META_GROUP,
     Applied,
     ApplyWrite,
@@ -27,6 +26,7 @@ from mailraft.node.interfaces import (
     StateMachine,
     View,
 )
+from mailraft.node.engine.store import Store
 from mailraft.node.replica.commands import messages_in
 from mailraft.node.replica.proposals import ENTRY_MESSAGES_MAX
 from mailraft.node.replica.shard import Replica

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import GroupId
 from mailraft.node.consensus.messages import Appended, Outcome
-from mailraft.node.interfaces import GroupId
 from mailraft.wire import tracing
 
 # Entries that are followed at a time, as leader and as follower; past it the oldest are let go.

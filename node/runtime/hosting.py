@@ -11,9 +11,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from mailraft.node.consensus.host import Host
-from mailraft.node.engine.errors import CorruptionError
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     META_GROUP,
     ApplyWrite,
     ClusterView,
@@ -26,6 +24,8 @@ from mailraft.node.interfaces import (
     Write,
     node_of,
 )
+from mailraft.node.consensus.host import Host
+from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.mailstore import renumber
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.recovery import forcing

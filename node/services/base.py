@@ -22,7 +22,7 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import Message
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.interfaces import ClusterView, GroupId, ReplicaId
+from mailraft.node.common.interfaces import ClusterView, GroupId, ReplicaId
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.peers.agreement import Digests
 from mailraft.node.replica.quorum_reads import Position

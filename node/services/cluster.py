@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Protocol
 
-from mailraft.node.interfaces import META_GROUP, node_of
+from mailraft.node.common.interfaces import META_GROUP, node_of
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import read_levels, validate, write_levels
 from mailraft.node.services.base import Call, Node

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from mailraft.internal.v1 import command_pb2, record_pb2
-from mailraft.node.interfaces import View
+from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries
 from mailraft.v1 import account_pb2, error_pb2, mailbox_pb2, message_pb2

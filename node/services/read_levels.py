@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from mailraft.internal.v1 import command_pb2, record_pb2
-from mailraft.node.interfaces import GroupId, View
+from mailraft.node.common.interfaces import GroupId, View
 from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries

@@ -12,7 +12,7 @@ import time
 from collections.abc import Generator, Iterator, Sequence
 from typing import TypeVar
 
-from mailraft.node.interfaces import LiveView, View
+from mailraft.node.common.interfaces import LiveView, View
 from mailraft.node.services.base import Call
 from mailraft.wire import errors
 

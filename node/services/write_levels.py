@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 from dataclasses import dataclass
 
-from mailraft.node.interfaces import GroupId, ReplicaId, node_of
+from mailraft.node.common.interfaces import GroupId, ReplicaId, node_of
 from mailraft.node.replica.durability import Need, at_least, each_zone, everyone
 from mailraft.node.replica.proposals import Committed
 from mailraft.node.replica.shard import Replica

@@ -32,8 +32,8 @@ from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process import settings
 from mailraft.cluster.topology import mapfile
 from mailraft.internal.v1 import peer_service_pb2_grpc, raft_pb2
+from mailraft.node.common.interfaces import Entry, EntryKind, replica_id
 from mailraft.node.consensus.messages import entry_to_wire
-from mailraft.node.interfaces import Entry, EntryKind, replica_id
 from mailraft.router import ring
 from mailraft.v1 import account_pb2, cluster_pb2
 from mailraft.wire import feature_levels

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from dict_view import DictView
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.interfaces import Entry, EntryKind, Proposal, Put
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import Entry, EntryKind, Proposal, Put
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.machine import MailStateMachine

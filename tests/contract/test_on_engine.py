@@ -13,8 +13,8 @@ from apply_driver import ApplyDriver
 from dict_view import DictView
 from engine_view import EngineView
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.common.interfaces import Entry
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import Entry
 
 
 class EngineDriver(ApplyDriver):

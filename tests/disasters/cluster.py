@@ -17,8 +17,7 @@ from tests.disasters.clock import Clock
 from tests.disasters.nodes import GROUP, Node, View
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.engine.records import encode_configuration
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     CompactLog,
     Configuration,
@@ -32,6 +31,7 @@ from mailraft.node.interfaces import (
     node_of,
     replica_id,
 )
+from mailraft.node.engine.records import encode_configuration
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import now_s
 from mailraft.v1 import cluster_pb2

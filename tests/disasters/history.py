@@ -37,7 +37,7 @@ from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.restoring.replay import ShardAt
 from mailraft.cluster.backup.stream import Put, Stream
 from mailraft.internal.v1.recovery_service_pb2 import SurveyedReplica
-from mailraft.node.interfaces import Entry, EntryKind, node_of
+from mailraft.node.common.interfaces import Entry, EntryKind, node_of
 from mailraft.wire import errors
 
 ACCOUNTS = ("alice", "bob")

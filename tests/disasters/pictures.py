@@ -10,9 +10,9 @@ from typing import Any, Protocol
 from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.cluster.backup.restoring.account import account_at, account_ids
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import View
 
 INBOX = "INBOX"
 

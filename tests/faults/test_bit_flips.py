@@ -25,7 +25,7 @@ from tests.faults.rows import note
 
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.topology import mapfile
-from mailraft.node.interfaces import MAP_FILE
+from mailraft.node.common.interfaces import MAP_FILE
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 

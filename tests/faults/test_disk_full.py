@@ -19,7 +19,7 @@ from mailraft.client.options import ReadArgs
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.local.child import Child
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.node.interfaces import replica_id
+from mailraft.node.common.interfaces import replica_id
 from mailraft.wire import errors
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]

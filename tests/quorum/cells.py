@@ -14,7 +14,7 @@ from mailraft.client import Ack, AsyncClient, Consistency, LevelNotMetError, err
 from mailraft.client.results import RecipientReceipt
 from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.operate.operator import Operator
-from mailraft.node.interfaces import replica_id
+from mailraft.node.common.interfaces import replica_id
 from mailraft.v1 import admin_pb2, common_pb2
 
 SHARD = 1

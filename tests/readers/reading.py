@@ -15,7 +15,7 @@ from tests.readers.life import PASSING, Life
 from tests.readers.versions import EVER, Version, gone_after, life_of
 
 from mailraft.client import Consistency, MailraftError, errors
-from mailraft.node.interfaces import replica_id
+from mailraft.node.common.interfaces import replica_id
 from mailraft.v1 import account_pb2, common_pb2
 from mailraft.wire import tokens
 

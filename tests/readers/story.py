@@ -22,7 +22,7 @@ import mailbox_driver as d
 from mail_model import INBOX
 from mailraft.client import AsyncClient, Session
 from mailraft.cluster.local.cluster import LocalCluster
-from mailraft.node.interfaces import replica_id
+from mailraft.node.common.interfaces import replica_id
 
 CALLS = (20, 80)
 LARGE_CALLS = (6, 20)  # before and after the deletion of a large mailbox

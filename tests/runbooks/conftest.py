@@ -18,7 +18,7 @@ from mailraft.cluster.local.child import Child
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.operate import recovery
 from mailraft.cluster.operate.operator import Operator
-from mailraft.node.interfaces import node_of
+from mailraft.node.common.interfaces import node_of
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from runbook import Rehearsal

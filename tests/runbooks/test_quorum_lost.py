@@ -13,8 +13,8 @@ from tests.runbooks.mailing import check, delivered, listed, more
 
 import commands
 from mailraft.cluster.backup.when import when
+from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine.files import quarantine
-from mailraft.node.interfaces import replica_id
 from mailraft.v1 import cluster_pb2
 from recorded import now_ms
 

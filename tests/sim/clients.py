@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from tests.sim.world import SimNode, World
 
+from mailraft.node.common.interfaces import Entry, EntryKind
 from mailraft.node.consensus.messages import (
     Appended,
     ChangeRefused,
@@ -18,7 +19,6 @@ from mailraft.node.consensus.messages import (
     ReadRefused,
     Rejected,
 )
-from mailraft.node.interfaces import Entry, EntryKind
 
 ATTEMPT_S = (0.3, 1.5)  # how long one attempt waits for its answer
 PAUSE_S = (0.02, 0.2)  # ... and how long until the next

@@ -10,9 +10,9 @@ from tests.sim.watch import PropertyError
 
 from mailraft.cluster.control.observed import Change
 from mailraft.internal.v1 import control_pb2, raft_pb2
+from mailraft.node.common.interfaces import Configuration, GroupId, ReplicaId, node_of
 from mailraft.node.consensus.membership import PROMOTION_LAG_ENTRIES, invalid_change
 from mailraft.node.consensus.messages import ChangeConfiguration
-from mailraft.node.interfaces import Configuration, GroupId, ReplicaId, node_of
 from mailraft.v1 import cluster_pb2
 
 LOG_ENTRIES = 400  # at the start: what a learner has to catch up with

@@ -22,7 +22,7 @@ from mailraft.cluster.meta import settings, state
 from mailraft.cluster.meta.machine import MetaStateMachine
 from mailraft.cluster.topology import mapfile
 from mailraft.internal.v1 import control_pb2, meta_pb2
-from mailraft.node.interfaces import META_GROUP, Entry, EntryKind, Proposal, node_of
+from mailraft.node.common.interfaces import META_GROUP, Entry, EntryKind, Proposal, node_of
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
 STEP_S = 0.5

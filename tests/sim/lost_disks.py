@@ -8,7 +8,7 @@ from tests.sim.disk import SimDisk
 from tests.sim.histories import History, Plan, draw_plan, run_history
 from tests.sim.world import World
 
-from mailraft.node.interfaces import Configuration, replica_id
+from mailraft.node.common.interfaces import Configuration, replica_id
 
 RETURN_S = (0.0, 3.0)
 

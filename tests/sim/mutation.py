@@ -18,8 +18,8 @@ from tests.sim.scenarios import SCENARIOS
 from tests.sim.snapshot_scenarios import SNAPSHOT_SCENARIOS
 from tests.support.mutated import mutated
 
+from mailraft.node.common.interfaces import AppendEntries, LogWrite, TruncateLog
 from mailraft.node.consensus.journal import Journal
-from mailraft.node.interfaces import AppendEntries, LogWrite, TruncateLog
 
 SEEDS_MAX = 40
 

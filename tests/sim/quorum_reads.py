@@ -9,7 +9,7 @@ from tests.sim.clients import SimClients
 from tests.sim.watch import PropertyError
 from tests.sim.world import SimNode, World
 
-from mailraft.node.interfaces import node_of
+from mailraft.node.common.interfaces import node_of
 from mailraft.node.replica.quorum_reads import Position, covers, freshest
 
 Rule = Callable[[Sequence[Position], int], bool]

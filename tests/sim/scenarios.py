@@ -11,8 +11,8 @@ from tests.sim.scene import GROUP, SETTINGS, Scene
 from tests.sim.watch import PropertyError
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import replica_id
 from mailraft.node.consensus.messages import ReadReady, ReadRefused, Received, Rejected
-from mailraft.node.interfaces import replica_id
 
 Scenario = Callable[[], Scene]
 

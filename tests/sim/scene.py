@@ -17,6 +17,19 @@ from tests.sim.transcript import describe
 from tests.sim.watch import PropertyError, Watch
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import (
+    AppendEntries,
+    ApplyWrite,
+    Configuration,
+    Entry,
+    EntryKind,
+    HardState,
+    LogBase,
+    ReplicaId,
+    SaveHardState,
+    node_of,
+    replica_id,
+)
 from mailraft.node.consensus.host import Host
 from mailraft.node.consensus.messages import (
     Appended,
@@ -38,19 +51,6 @@ from mailraft.node.consensus.messages import (
 )
 from mailraft.node.consensus.settings import Settings
 from mailraft.node.engine.snapshot import SnapshotSource
-from mailraft.node.interfaces import (
-    AppendEntries,
-    ApplyWrite,
-    Configuration,
-    Entry,
-    EntryKind,
-    HardState,
-    LogBase,
-    ReplicaId,
-    SaveHardState,
-    node_of,
-    replica_id,
-)
 
 GROUP = 1
 # Nobody campaigns by itself: deadlines lie far away, and a scenario brings one forward.

@@ -7,9 +7,9 @@ from dataclasses import replace
 from tests.sim.scenarios import Scenario, hold
 from tests.sim.scene import GROUP, SETTINGS, Scene
 
+from mailraft.node.common.interfaces import replica_id
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.messages import SnapshotSent
-from mailraft.node.interfaces import replica_id
 
 # A follower's needs keep nothing: what is cut off gets a snapshot.
 SMALL = replace(SETTINGS, compaction=CompactionLimits(entries_max=6, follower_bytes_max=0))

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from mailraft.node.common.interfaces import GroupId, LogBase, ReplicaId, node_of
 from mailraft.node.consensus.messages import Ready, SnapshotArrived, SnapshotSent, SnapshotTaken
 from mailraft.node.engine.snapshot import Pack, SnapshotSink, SnapshotSource
-from mailraft.node.interfaces import GroupId, LogBase, ReplicaId, node_of
 
 if TYPE_CHECKING:
     from tests.sim.world import SimNode, World

@@ -14,7 +14,7 @@ from tests.sim.control_world import REPLACE_AFTER_MS, STEP_S, ControlWorld
 
 from mailraft.cluster.control import moves
 from mailraft.cluster.control.observed import HEARD_LATELY_S, Change, HandOver, Observed
-from mailraft.node.interfaces import META_GROUP, node_of
+from mailraft.node.common.interfaces import META_GROUP, node_of
 from mailraft.v1 import cluster_pb2, job_pb2
 
 SEEDS = int(os.environ.get("MAILRAFT_SIM_SEEDS", "25"))

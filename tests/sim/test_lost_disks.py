@@ -9,7 +9,7 @@ from tests.sim.histories import History
 from tests.sim.lost_disks import leader_after_all_are_lost, run_first_start, run_with_lost_disk
 from tests.sim.watch import PropertyError
 
-from mailraft.node.interfaces import node_of
+from mailraft.node.common.interfaces import node_of
 
 SEEDS = max(10, int(os.environ.get("MAILRAFT_SIM_SEEDS", "200")) // 10)
 SEED0 = int(os.environ.get("MAILRAFT_SIM_SEED0", "0"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.interfaces import node_of
+from mailraft.node.common.interfaces import node_of
 
 
 def describe(frame: raft_pb2.ExchangeRequest, *, groups: bool = True) -> Iterator[str]:

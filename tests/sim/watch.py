@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 
 from tests.sim.disk import SimDisk
 
-from mailraft.node.interfaces import Configuration, Entry, node_of
+from mailraft.node.common.interfaces import Configuration, Entry, node_of
 
 Applied = tuple[int, bytes]  # term and payload of an entry
 

@@ -21,6 +21,15 @@ from tests.sim.transcript import describe
 from tests.sim.watch import PropertyError, Watch
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import (
+    ApplyWrite,
+    Configuration,
+    Entry,
+    EntryKind,
+    Put,
+    node_of,
+    replica_id,
+)
 from mailraft.node.consensus.host import Host
 from mailraft.node.consensus.messages import (
     AppliedUpTo,
@@ -35,15 +44,6 @@ from mailraft.node.consensus.messages import (
     Transfer,
 )
 from mailraft.node.consensus.settings import Settings
-from mailraft.node.interfaces import (
-    ApplyWrite,
-    Configuration,
-    Entry,
-    EntryKind,
-    Put,
-    node_of,
-    replica_id,
-)
 
 # What says that a term was adopted: after any of these a power cut must not lower it.
 _REVEALING = frozenset({"append_reply", "confirm_reply"})

@@ -15,8 +15,8 @@ from dict_view import DictView
 from driver_commands import proposal
 from mailbox_audit import audit
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.interfaces import DeleteBody, Effect, Entry, EntryKind, Proposal, View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import DeleteBody, Effect, Entry, EntryKind, Proposal, View
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.machine import MailStateMachine

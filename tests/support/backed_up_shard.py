@@ -13,11 +13,7 @@ from mailraft.cluster.backup.format.manifest import Manifest, taken_over
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.nodes import LogRead
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.consensus.messages import entry_to_wire
-from mailraft.node.engine.records import configuration_of
-from mailraft.node.engine.snapshot import rows_of
-from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
     Configuration,
@@ -27,6 +23,10 @@ from mailraft.node.interfaces import (
     Proposal,
     SaveHardState,
 )
+from mailraft.node.consensus.messages import entry_to_wire
+from mailraft.node.engine.records import configuration_of
+from mailraft.node.engine.snapshot import rows_of
+from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.upkeep import chores
 from mailraft.node.recovery import forcing

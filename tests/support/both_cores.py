@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.common.interfaces import Rows
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.files.checksum import chain_digest
-from mailraft.node.interfaces import Rows
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.messages import threads
 from mailraft.node.native import library

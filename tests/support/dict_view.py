@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 
-from mailraft.node.interfaces import Delete, DeleteBody, DeleteRange, Effect, Put
+from mailraft.node.common.interfaces import Delete, DeleteBody, DeleteRange, Effect, Put
 
 
 class DictView:

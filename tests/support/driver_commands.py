@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import mailbox_driver as d
 from mailraft.internal.v1 import command_pb2, record_pb2
-from mailraft.node.interfaces import Proposal
+from mailraft.node.common.interfaces import Proposal
 from mailraft.v1 import message_pb2
 from mailraft.wire import bodies
 

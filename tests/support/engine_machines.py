@@ -8,9 +8,7 @@ from typing import Protocol
 
 from tests.sim.disk import SimDisk
 
-from mailraft.node.engine import keys
-from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
     Configuration,
@@ -19,6 +17,8 @@ from mailraft.node.interfaces import (
     EntryKind,
     replica_id,
 )
+from mailraft.node.engine import keys
+from mailraft.node.engine.store import Store
 
 GROUP, OTHER = 7, 8
 REPLICA = replica_id(1, 1)

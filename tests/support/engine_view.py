@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from engine_machines import GROUP, RocksMachine, append, machine_on
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     ApplyWrite,
     CompactLog,
     Effect,

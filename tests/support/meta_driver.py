@@ -6,7 +6,7 @@ from dict_view import DictView
 from mailraft.cluster.meta import machine, state
 from mailraft.cluster.topology import mapfile
 from mailraft.internal.v1 import meta_pb2
-from mailraft.node.interfaces import Entry, EntryKind, Proposal, replica_id
+from mailraft.node.common.interfaces import Entry, EntryKind, Proposal, replica_id
 from mailraft.v1 import admin_pb2, cluster_pb2, error_pb2, job_pb2
 
 START_MS = 1_700_000_000_000

@@ -13,9 +13,9 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.local import ports
 from mailraft.cluster.topology import mapfile
 from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.node.common.interfaces import Applied, Effect, Entry, Put
 from mailraft.node.consensus.settings import Settings
 from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import Applied, Effect, Entry, Put
 from mailraft.node.runtime.snapshot_sender import SnapshotMetrics
 from mailraft.node.server import NodeOptions, NodeServer
 from mailraft.v1 import cluster_pb2

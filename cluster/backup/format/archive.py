@@ -17,8 +17,8 @@ from mailraft.cluster.backup.format.sealed import DamagedBackupError, Kind, seal
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.interfaces import Entry
 from mailraft.node.consensus.messages import DamagedEntryError, entries_from_wire
-from mailraft.node.interfaces import Entry
 
 # What bodies there are is compressed already.
 ZSTD_LEVEL = 1

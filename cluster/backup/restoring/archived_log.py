@@ -21,8 +21,8 @@ from mailraft.cluster.backup.format.history import history_of
 from mailraft.cluster.backup.format.manifest import Manifest
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.internal.v1 import backup_service_pb2 as pb
+from mailraft.node.common.interfaces import Entry, EntryKind
 from mailraft.node.engine.records import configuration_of
-from mailraft.node.interfaces import Entry, EntryKind
 from mailraft.node.recovery.forcing import times_forced
 
 

@@ -11,7 +11,7 @@ from mailraft.cluster.backup.restoring.archived_log import LogBehind
 from mailraft.cluster.backup.when import when
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.interfaces import Entry, EntryKind
+from mailraft.node.common.interfaces import Entry, EntryKind
 
 
 class NotArchivedError(ClusterError):

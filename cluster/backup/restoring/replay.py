@@ -19,11 +19,7 @@ from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.restoring.archived_log import LogBehind
 from mailraft.cluster.backup.restoring.bases import Bases
 from mailraft.internal.v1 import command_pb2, record_pb2
-from mailraft.node.engine import keys
-from mailraft.node.engine.records import AppliedPosition
-from mailraft.node.engine.snapshot import Pack, SnapshotDamagedError, Totals
-from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
     Configuration,
@@ -34,6 +30,10 @@ from mailraft.node.interfaces import (
     View,
     replica_id,
 )
+from mailraft.node.engine import keys
+from mailraft.node.engine.records import AppliedPosition
+from mailraft.node.engine.snapshot import Pack, SnapshotDamagedError, Totals
+from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
 
 # The temporary engine is that of a node on its own.

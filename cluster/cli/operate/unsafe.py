@@ -17,7 +17,7 @@ from mailraft.cluster.errors import NotConfirmedError
 from mailraft.cluster.operate import recovery
 from mailraft.cluster.operate.recovery import Lost, Plan, condition
 from mailraft.internal.v1 import recovery_service_pb2 as pb
-from mailraft.node.interfaces import node_of
+from mailraft.node.common.interfaces import node_of
 from mailraft.v1 import job_pb2
 from mailraft.wire import errors
 

@@ -9,7 +9,15 @@ from typing import assert_never
 import google_crc32c
 import xxhash
 
-from mailraft.node.interfaces import Delete, DeleteBody, DeleteRange, Effect, Entry, Put, Rows
+from mailraft.node.common.interfaces import (
+    Delete,
+    DeleteBody,
+    DeleteRange,
+    Effect,
+    Entry,
+    Put,
+    Rows,
+)
 
 _ENTRY = struct.Struct("<QQI")
 _LENGTH = struct.Struct("<I")

@@ -13,6 +13,7 @@ from operator import itemgetter
 from pathlib import Path
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import Entry, GroupId
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend
 from mailraft.node.engine.errors import CorruptionError
@@ -22,7 +23,6 @@ from mailraft.node.engine.log import GroupLog
 from mailraft.node.engine.options import MIB, StoreOptions
 from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.snapshot import BODY_FAMILY, SnapshotSource
-from mailraft.node.interfaces import Entry, GroupId
 from mailraft.wire import bodies
 
 # It is read once, from one end to the other.

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import Configuration, LogCorruptError, ReplicaId
 from mailraft.node.engine import keys
 from mailraft.node.engine.backend import Backend
 from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.log import GroupLog, configurations_in
-from mailraft.node.interfaces import Configuration, LogCorruptError, ReplicaId
 
 READ_BYTES = 4 * 1024 * 1024
 

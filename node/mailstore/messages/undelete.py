@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore import rules, shard_clock
 from mailraft.node.mailstore.accounts.account_change import (
     AccountChange,

@@ -8,8 +8,8 @@ from heapq import merge
 from itertools import groupby
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.queries.changes import state_too_old

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from itertools import islice
 
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.queries.changes import state_too_old

@@ -12,8 +12,8 @@ from itertools import islice
 from typing import NamedTuple
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 
 Cleared = frozenset[int]  # numbers of mailboxes that are being cleared
 _NONE: Cleared = frozenset()

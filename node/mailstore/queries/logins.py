@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from itertools import islice
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.accounts.logins import alias_key
 from mailraft.node.mailstore.errors import Refused

@@ -14,8 +14,8 @@ from itertools import islice
 from typing import cast
 
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_not_found, prefix_of, state_of
 from mailraft.node.mailstore.errors import Refused, bad_field, mailbox_not_found

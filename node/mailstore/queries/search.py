@@ -29,8 +29,8 @@ from operator import itemgetter
 from typing import Any
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries, search_walks
 from mailraft.node.mailstore.queries.filters import Candidate, Test, unsupported
 from mailraft.node.mailstore.queries.threads import Collapse, Threads

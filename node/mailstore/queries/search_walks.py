@@ -15,8 +15,8 @@ from operator import itemgetter
 from typing import Protocol
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore.queries import queries
 
 # No scan stays open while others are read.

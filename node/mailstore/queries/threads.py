@@ -7,8 +7,8 @@ from itertools import islice
 from typing import Any
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries
 from mailraft.node.mailstore.queries.filters import Candidate, Test, unsupported
 

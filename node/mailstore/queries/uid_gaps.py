@@ -6,8 +6,8 @@ from collections.abc import Callable, Generator
 from itertools import islice, pairwise
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.queries import queries
 

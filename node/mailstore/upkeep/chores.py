@@ -14,8 +14,8 @@ from itertools import islice
 from typing import TypeAlias
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore.transaction import Transaction
 
 Kind: TypeAlias = "command_pb2.ChoreKind.ValueType"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.interfaces import ClusterView
+from mailraft.node.common.interfaces import ClusterView
 from mailraft.node.mailstore.accounts.accounts import INBOX
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries

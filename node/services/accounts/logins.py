@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from mailraft.internal.v1 import command_pb2, record_pb2
-from mailraft.node.interfaces import View
+from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.replica.shard import Replica

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from mailraft.internal.v1 import command_pb2, record_pb2
-from mailraft.node.interfaces import View
+from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.services import convert, read_levels, validate

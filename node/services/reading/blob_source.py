@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine.errors import CorruptionError
-from mailraft.node.interfaces import View
 from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries

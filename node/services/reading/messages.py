@@ -12,7 +12,7 @@ from contextlib import closing
 from itertools import chain
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.node.interfaces import View
+from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.queries import queries, search, search_walks, uid_gaps
 from mailraft.node.mailstore.queries.threads import Threads
 from mailraft.node.services import convert, read_levels, validate

@@ -14,7 +14,7 @@ from copy import copy
 from itertools import chain
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.node.interfaces import View
+from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import changes_mailbox, filters, queries, search, search_walks
 from mailraft.node.mailstore.queries.threads import Threads

@@ -13,8 +13,8 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass
 
+from mailraft.node.common.interfaces import Delete, DeleteRange, Effect, Put
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import Delete, DeleteRange, Effect, Put
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import changes, queries

@@ -15,8 +15,8 @@ from itertools import islice
 from typing import NamedTuple
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import Delete, Effect, Put
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import Delete, Effect, Put
 from mailraft.node.mailstore.queries import changes_shard, queries
 from mailraft.node.recovery import forcing
 from mailraft.node.replica.shard import Replica

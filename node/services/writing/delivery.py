@@ -15,7 +15,7 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 
-from mailraft.node.interfaces import Proposal
+from mailraft.node.common.interfaces import Proposal
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
 from mailraft.node.services.base import Accepted, Call, to_error

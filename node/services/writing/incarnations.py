@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.interfaces import Proposal, View
+from mailraft.node.common.interfaces import Proposal, View
 from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.replica.commands import accounts_of

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.interfaces import Proposal
+from mailraft.node.common.interfaces import Proposal
 from mailraft.node.replica.commands import accounts_of
 from mailraft.node.replica.proposals import Committed
 from mailraft.node.replica.shard import Replica

@@ -33,10 +33,7 @@ from mailraft.cluster.backup.chunks import ShardWriter  # noqa: E402
 from mailraft.cluster.backup.manifest import Manifest  # noqa: E402
 from mailraft.cluster.backup.store import Folder  # noqa: E402
 from mailraft.internal.v1 import record_pb2  # noqa: E402
-from mailraft.node.consensus.messages import entry_to_wire  # noqa: E402
-from mailraft.node.engine import keys  # noqa: E402
-from mailraft.node.engine.snapshot import rows_of  # noqa: E402
-from mailraft.node.interfaces import (  # noqa: E402
+from mailraft.node.common.interfaces import (  # noqa: E402
     AppendEntries,
     ApplyWrite,
     Entry,
@@ -45,6 +42,9 @@ from mailraft.node.interfaces import (  # noqa: E402
     Proposal,
     SaveHardState,
 )
+from mailraft.node.consensus.messages import entry_to_wire  # noqa: E402
+from mailraft.node.engine import keys  # noqa: E402
+from mailraft.node.engine.snapshot import rows_of  # noqa: E402
 from mailraft.wire import bodies  # noqa: E402
 
 

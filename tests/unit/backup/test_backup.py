@@ -35,8 +35,8 @@ from mailraft.cluster.backup.restoring.replay import shard_at
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.common.interfaces import Entry, EntryKind
 from mailraft.node.consensus.messages import entry_to_wire
-from mailraft.node.interfaces import Entry, EntryKind
 from mailraft.wire import bodies
 from readable import readable_by_others
 

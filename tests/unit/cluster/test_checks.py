@@ -15,9 +15,7 @@ import pytest
 
 from mailraft.client.ids import RequestIds
 from mailraft.internal.v1 import audit_service_pb2, audit_service_pb2_grpc, record_pb2
-from mailraft.node.engine import keys
-from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
     Configuration,
@@ -26,6 +24,8 @@ from mailraft.node.interfaces import (
     EntryKind,
     Put,
 )
+from mailraft.node.engine import keys
+from mailraft.node.engine.store import Store
 from mailraft.node.peers import digests as digest_exchange
 from mailraft.node.repair import body_audit
 from mailraft.node.repair.body_audit import BodyAudit, TooManySuspectsError

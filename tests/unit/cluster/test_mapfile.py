@@ -8,7 +8,7 @@ from google.protobuf.json_format import MessageToJson
 from mailraft.cluster.errors import MapFileError
 from mailraft.cluster.topology import mapfile
 from mailraft.cluster.topology.maps import FILE_NAME, ClusterMaps
-from mailraft.node.interfaces import Configuration
+from mailraft.node.common.interfaces import Configuration
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.slots import SLOTS
 

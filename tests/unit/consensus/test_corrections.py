@@ -12,6 +12,15 @@ from random import Random
 import pytest
 from pysyncobj import SyncObj, SyncObjConf  # noqa: TID251
 
+from mailraft.node.common.interfaces import (
+    Configuration,
+    Entry,
+    EntryKind,
+    HardState,
+    LogBase,
+    StoredLog,
+    TruncateLog,
+)
 from mailraft.node.consensus.journal import Draft, Journal
 from mailraft.node.consensus.raft import (
     CANDIDATE,
@@ -23,15 +32,6 @@ from mailraft.node.consensus.raft import (
     surroundings,
 )
 from mailraft.node.consensus.settings import Settings
-from mailraft.node.interfaces import (
-    Configuration,
-    Entry,
-    EntryKind,
-    HardState,
-    LogBase,
-    StoredLog,
-    TruncateLog,
-)
 
 
 class NoLog:

@@ -2,9 +2,9 @@
 
 from tests.sim.disk import SimDisk
 
+from mailraft.node.common.interfaces import Configuration, EntryKind, replica_id
 from mailraft.node.consensus.host import Host
 from mailraft.node.consensus.messages import PeerUp, Propose, Received
-from mailraft.node.interfaces import Configuration, EntryKind, replica_id
 
 GROUP, NODES = 1, (1, 2, 3)
 

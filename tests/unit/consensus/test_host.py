@@ -4,6 +4,16 @@ from __future__ import annotations
 
 from tests.sim.disk import SimDisk
 
+from mailraft.node.common.interfaces import (
+    AppendEntries,
+    ApplyWrite,
+    Configuration,
+    Entry,
+    EntryKind,
+    HardState,
+    SaveHardState,
+    replica_id,
+)
 from mailraft.node.consensus.host import Host
 from mailraft.node.consensus.messages import (
     AppliedUpTo,
@@ -14,16 +24,6 @@ from mailraft.node.consensus.messages import (
 )
 from mailraft.node.consensus.settings import Settings
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import (
-    AppendEntries,
-    ApplyWrite,
-    Configuration,
-    Entry,
-    EntryKind,
-    HardState,
-    SaveHardState,
-    replica_id,
-)
 
 DAMAGED, WHOLE = 1, 2
 LAST = 6

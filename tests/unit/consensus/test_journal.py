@@ -6,9 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from mailraft.node.consensus import journal as journal_module
-from mailraft.node.consensus.journal import Journal
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     Configuration,
     Entry,
@@ -17,6 +15,8 @@ from mailraft.node.interfaces import (
     LogBase,
     StoredLog,
 )
+from mailraft.node.consensus import journal as journal_module
+from mailraft.node.consensus.journal import Journal
 
 
 class Disk:

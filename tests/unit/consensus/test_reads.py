@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import pytest
 
 from dict_view import DictView
-from mailraft.node.interfaces import Applied, Entry, EntryKind, Proposal, View
+from mailraft.node.common.interfaces import Applied, Entry, EntryKind, Proposal, View
 from mailraft.node.replica.shard import Leadership, ReadPoint, Replica
 from mailraft.v1 import common_pb2
 from mailraft.wire import errors, feature_levels

@@ -12,8 +12,8 @@ from mailraft.cluster.control.jobs import Jobs
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.observed import Observed
 from mailraft.internal.v1 import control_pb2, meta_pb2
+from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import replica_id
 from mailraft.node.services.base import Call
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors

@@ -11,7 +11,7 @@ from mailraft.cluster.control.metagroup import fingerprint
 from mailraft.cluster.meta import machine, nodes, state
 from mailraft.cluster.topology import mapfile
 from mailraft.internal.v1 import command_pb2, meta_pb2
-from mailraft.node.interfaces import Entry, EntryKind, Proposal, replica_id
+from mailraft.node.common.interfaces import Entry, EntryKind, Proposal, replica_id
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.errors import UnknownFormatError
 from mailraft.node.mailstore.transaction import Transaction

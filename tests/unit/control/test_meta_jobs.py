@@ -10,8 +10,8 @@ import pytest
 from mailraft.cluster.meta import jobs, settings, state
 from mailraft.cluster.topology import mapfile
 from mailraft.internal.v1 import meta_pb2
+from mailraft.node.common.interfaces import node_of
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import node_of
 from mailraft.v1 import common_pb2, job_pb2
 from meta_driver import (
     ACTIVE,

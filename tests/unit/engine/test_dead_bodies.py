@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from engine_machines import BIRTH, GROUP, KINDS, all_entries, append, apply, command, machine_on
+from mailraft.node.common.interfaces import CompactLog, DeleteBody, LogBase, Put
 from mailraft.node.engine.files.checksum import chain_digest
-from mailraft.node.interfaces import CompactLog, DeleteBody, LogBase, Put
 
 
 def base(index: int) -> CompactLog:

@@ -24,6 +24,7 @@ from engine_machines import (
     apply,
     command,
 )
+from mailraft.node.common.interfaces import HardState, LogCorruptError, Put, SaveHardState
 from mailraft.node.engine import keys, rocks
 from mailraft.node.engine.errors import (
     CorruptionError,
@@ -38,13 +39,12 @@ from mailraft.node.engine.errors import (
 )
 from mailraft.node.engine.files.watermark import FileWatermark
 from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import HardState, LogCorruptError, Put, SaveHardState
 
 WRITER = """
 import sys
 from pathlib import Path
 from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import *
+from mailraft.node.common.interfaces import *
 
 store = Store.open(Path(sys.argv[1]), cluster_id="c1", node=1)
 store.create_group(7, replica_id(1, 1), Configuration(1, (replica_id(1, 1),)))

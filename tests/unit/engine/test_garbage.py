@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from engine_machines import BIRTH, GROUP, REPLICA, append, apply, command
+from mailraft.node.common.interfaces import CompactLog, DeleteBody, LogBase
 from mailraft.node.engine import keys, rocks
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.options import KIB, MIB, StoreOptions
 from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import CompactLog, DeleteBody, LogBase
 
 BODY_BYTES, COUNT = 16 * KIB, 1_000
 SHARE = 1 / 3

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from mailraft.node.common.interfaces import Configuration, GroupId, replica_id
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, FileDamagedError, LostWritesError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.store import COPY_FOLDER, Store
-from mailraft.node.interfaces import Configuration, GroupId, replica_id
 from mailraft.node.repair.rebuild import FileDamage, open_store
 
 THREE = Configuration(1, tuple(replica_id(node, 1) for node in (1, 2, 3)))

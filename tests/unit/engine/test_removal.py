@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from engine_machines import BIRTH, GROUP, KINDS, OTHER, REPLICA, Machine, append, apply, machine_on
+from mailraft.node.common.interfaces import Entry, EntryKind, Put
 from mailraft.node.engine import keys
 from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import Entry, EntryKind, Put
 
 KEY = b"\0key"
 

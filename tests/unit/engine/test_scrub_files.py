@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from engine_machines import BIRTH, GROUP, REPLICA, append, apply, command
+from mailraft.node.common.interfaces import Put
 from mailraft.node.engine import log_blocks
 from mailraft.node.engine.errors import CorruptionError, FileDamagedError, LostWritesError
 from mailraft.node.engine.files.scrub_files import UNREAD, FileLook, Seen, files_of
 from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import Put
 
 SEED, FLIPS = 7, 40
 DRAWN = random.Random(SEED)

@@ -24,12 +24,7 @@ from engine_machines import (
     lives,
     machine_on,
 )
-from mailraft.node.engine import keys
-from mailraft.node.engine.errors import CorruptionError, InvalidWriteError
-from mailraft.node.engine.records import AppliedPosition
-from mailraft.node.engine.snapshot import Pack, SnapshotDamagedError, SnapshotSource, Totals
-from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     CompactLog,
     Configuration,
     HardState,
@@ -38,6 +33,11 @@ from mailraft.node.interfaces import (
     Put,
     SaveHardState,
 )
+from mailraft.node.engine import keys
+from mailraft.node.engine.errors import CorruptionError, InvalidWriteError
+from mailraft.node.engine.records import AppliedPosition
+from mailraft.node.engine.snapshot import Pack, SnapshotDamagedError, SnapshotSource, Totals
+from mailraft.node.engine.store import Store
 
 LATER = Configuration(2, BIRTH.voters)
 

@@ -25,13 +25,7 @@ from engine_machines import (
     lives,
     machine_on,
 )
-from mailraft.node.engine import keys
-from mailraft.node.engine.errors import (
-    InvalidWriteError,
-)
-from mailraft.node.engine.files.checksum import chain_digest
-from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     Delete,
     DeleteRange,
     Effect,
@@ -40,6 +34,12 @@ from mailraft.node.interfaces import (
     Write,
     replica_id,
 )
+from mailraft.node.engine import keys
+from mailraft.node.engine.errors import (
+    InvalidWriteError,
+)
+from mailraft.node.engine.files.checksum import chain_digest
+from mailraft.node.engine.store import Store
 
 
 @pytest.fixture(params=KINDS)

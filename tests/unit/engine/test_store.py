@@ -23,17 +23,7 @@ from engine_machines import (
     lives,
     machine_on,
 )
-from mailraft.node.engine import keys, records
-from mailraft.node.engine.errors import (
-    GroupExistsError,
-    InvalidWriteError,
-    StoreClosedError,
-    UnknownFormatError,
-    UnknownGroupError,
-)
-from mailraft.node.engine.files.checksum import entry_checksum
-from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     Configuration,
     Delete,
     DeleteRange,
@@ -48,6 +38,16 @@ from mailraft.node.interfaces import (
     TruncateLog,
     replica_id,
 )
+from mailraft.node.engine import keys, records
+from mailraft.node.engine.errors import (
+    GroupExistsError,
+    InvalidWriteError,
+    StoreClosedError,
+    UnknownFormatError,
+    UnknownGroupError,
+)
+from mailraft.node.engine.files.checksum import entry_checksum
+from mailraft.node.engine.store import Store
 
 
 @pytest.fixture(params=KINDS)

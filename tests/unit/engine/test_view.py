@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from engine_machines import GROUP, KINDS, Machine, append, apply, command, machine_on
+from mailraft.node.common.interfaces import Delete, DeleteRange, Effect, Put
 from mailraft.node.engine import keys, view
-from mailraft.node.interfaces import Delete, DeleteRange, Effect, Put
 
 PREFIXES = [keys.account_prefix(number, b"user%d" % number) for number in range(4)]
 ROWS = [

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from dict_view import DictView
 from mailraft.internal.v1 import command_pb2, record_pb2
-from mailraft.node.interfaces import Delete, DeleteRange, Entry, EntryKind, Proposal, Put
+from mailraft.node.common.interfaces import Delete, DeleteRange, Entry, EntryKind, Proposal, Put
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.errors import UnknownFormatError
 from mailraft.node.mailstore.machine import MailStateMachine

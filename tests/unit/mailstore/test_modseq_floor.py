@@ -4,7 +4,7 @@ import itertools
 
 from dict_view import DictView
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.interfaces import Entry, EntryKind, Proposal
+from mailraft.node.common.interfaces import Entry, EntryKind, Proposal
 from mailraft.node.mailstore import renumber, rules
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.queries import changes_shard, queries

@@ -22,8 +22,8 @@ from mailbox_driver import (
 )
 from mailraft.internal.v1 import command_pb2 as pb
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import Entry, EntryKind, Proposal, Put
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import Entry, EntryKind, Proposal, Put
 from mailraft.node.mailstore import native_run, rules
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import UnknownFormatError

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mailraft.node.interfaces import Applied, Entry, EntryKind, View
+from mailraft.node.common.interfaces import Applied, Entry, EntryKind, View
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.replica.commands import messages_in
 from mailraft.node.runtime import applier

@@ -17,12 +17,7 @@ from backed_up_shard import CLUSTER, GROUP, BackedUpShard
 from mailraft.cluster.backup.restoring.account import account_at
 from mailraft.cluster.operate import recovery as planning
 from mailraft.internal.v1 import recovery_service_pb2 as pb
-from mailraft.node.consensus.host import Host
-from mailraft.node.consensus.settings import Settings
-from mailraft.node.engine import keys
-from mailraft.node.engine.files import quarantine
-from mailraft.node.engine.store import COPY_FOLDER, Store
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
     Configuration,
@@ -30,6 +25,11 @@ from mailraft.node.interfaces import (
     GroupId,
     replica_id,
 )
+from mailraft.node.consensus.host import Host
+from mailraft.node.consensus.settings import Settings
+from mailraft.node.engine import keys
+from mailraft.node.engine.files import quarantine
+from mailraft.node.engine.store import COPY_FOLDER, Store
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.operating.metrics import NodeMetrics
 from mailraft.node.recovery import service as recovery

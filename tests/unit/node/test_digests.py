@@ -9,11 +9,17 @@ from pathlib import Path
 import pytest
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import (
+    AppendEntries,
+    ApplyWrite,
+    Configuration,
+    Entry,
+    EntryKind,
+)
 from mailraft.node.engine import keys
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.store import Store
 from mailraft.node.engine.writes import MARK_EVERY, MARKS_MAX
-from mailraft.node.interfaces import AppendEntries, ApplyWrite, Configuration, Entry, EntryKind
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.peers import digests as digest_exchange
 from mailraft.node.peers.agreement import compare

@@ -24,7 +24,7 @@ import sys
 from pathlib import Path
 from mailraft.node.runtime import failpoints
 from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import *
+from mailraft.node.common.interfaces import *
 
 GROUP = 7
 birth = Configuration(1, (replica_id(1, 1), replica_id(2, 1), replica_id(3, 1)))

@@ -12,8 +12,7 @@ import pytest
 from mailraft.client import NewMessage
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.internal.v1 import recovery_service_pb2_grpc
-from mailraft.node.consensus.host import Host
-from mailraft.node.interfaces import (
+from mailraft.node.common.interfaces import (
     Configuration,
     Entry,
     HardState,
@@ -22,6 +21,7 @@ from mailraft.node.interfaces import (
     StoredLog,
     replica_id,
 )
+from mailraft.node.consensus.host import Host
 from mailraft.node.recovery import forcing
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors

@@ -10,8 +10,8 @@ from tests.sim.disk import SimDisk
 
 from mailraft.cluster.topology import mapfile
 from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.node.common.interfaces import replica_id
 from mailraft.node.consensus.host import Host
-from mailraft.node.interfaces import replica_id
 from mailraft.node.runtime.hosting import Hosting
 from mailraft.v1 import cluster_pb2
 

@@ -5,8 +5,8 @@ import shutil
 from pathlib import Path
 from unittest.mock import patch
 
+from mailraft.node.common.interfaces import replica_id
 from mailraft.node.consensus.amnesia import Amnesia
-from mailraft.node.interfaces import replica_id
 from mailraft.node.runtime.loop import now_s
 from three_nodes import SHARD, all_up, until
 

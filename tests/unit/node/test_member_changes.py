@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from tests.unit.consensus.test_reads import new_replica
 
-from mailraft.node.interfaces import Applied, Entry, EntryKind
+from mailraft.node.common.interfaces import Applied, Entry, EntryKind
 from mailraft.wire import errors
 
 

@@ -11,7 +11,7 @@ from tests.unit.consensus.test_reads import Standing
 
 from dict_view import DictView
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.interfaces import Applied, Entry, EntryKind, Proposal
+from mailraft.node.common.interfaces import Applied, Entry, EntryKind, Proposal
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.replica.commands import messages_of
 from mailraft.node.replica.proposals import (

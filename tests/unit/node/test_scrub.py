@@ -10,11 +10,18 @@ from random import Random
 import pytest
 
 from engine_machines import BIRTH, GROUP, OTHER, REPLICA, append, command
+from mailraft.node.common.interfaces import (
+    AppendEntries,
+    ApplyWrite,
+    Entry,
+    EntryKind,
+    GroupId,
+    Put,
+)
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import FileDamagedError
 from mailraft.node.engine.files import scrub_files
 from mailraft.node.engine.store import Store
-from mailraft.node.interfaces import AppendEntries, ApplyWrite, Entry, EntryKind, GroupId, Put
 from mailraft.node.repair import scrub as scrubbing
 from mailraft.node.repair.rebuild import SCRUB_FILE
 from mailraft.node.repair.scrub import Scrub, load

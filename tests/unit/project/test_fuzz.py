@@ -19,10 +19,10 @@ import fuzzing
 import golden_samples
 from mailbox_audit import audit
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.interfaces import Entry, EntryKind, LogCorruptError
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.engine.errors import UnknownFormatError as RecordFormatError
-from mailraft.node.interfaces import Entry, EntryKind, LogCorruptError
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import Refused, UnknownFormatError

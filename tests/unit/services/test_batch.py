@@ -23,7 +23,7 @@ from tests.unit.services.test_node import (
     running,
 )
 
-from mailraft.node.interfaces import META_GROUP, node_of
+from mailraft.node.common.interfaces import META_GROUP, node_of
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import batch, turns
 from mailraft.node.services.base import Call, Service

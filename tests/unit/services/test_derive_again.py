@@ -7,8 +7,8 @@ from prometheus_client import CollectorRegistry, Counter
 from tests.unit.services.test_node import ALICE, BOB, FakeNode, delivery, running
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import Delete, Put
 from mailraft.node.engine import keys
-from mailraft.node.interfaces import Delete, Put
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.upkeep import derivation
 from mailraft.node.operating.throttle import Throttle

@@ -21,7 +21,7 @@ from google.protobuf import message_factory
 from dict_view import DictView
 from mailraft.internal.v1 import command_pb2
 from mailraft.node import services
-from mailraft.node.interfaces import Configuration, DeleteBody, Entry, Peer, replica_id
+from mailraft.node.common.interfaces import Configuration, DeleteBody, Entry, Peer, replica_id
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.replica.quorum_reads import Position
 from mailraft.node.replica.shard import Leadership, Replica

@@ -21,7 +21,7 @@ from tests.unit.services.test_node import (
     running,
 )
 
-from mailraft.node.interfaces import replica_id
+from mailraft.node.common.interfaces import replica_id
 from mailraft.node.services import base
 from mailraft.node.services.watching import watch
 from mailraft.v1 import (

@@ -22,7 +22,7 @@ from tests.unit.services.test_node import (
     running,
 )
 
-from mailraft.node.interfaces import Peer, replica_id
+from mailraft.node.common.interfaces import Peer, replica_id
 from mailraft.node.replica.durability import Need, Shortfall, at_least, each_zone, everyone
 from mailraft.node.replica.shard import Leadership
 from mailraft.v1 import common_pb2, delivery_pb2, error_pb2, message_service_pb2

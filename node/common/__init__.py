@@ -1,0 +1,1 @@
+"""Types and utilities that all layers of a node share."""
