@@ -34,6 +34,7 @@ MOVED_MODULES = {
     "cluster.settings": "cluster.process.settings",
     "cluster.versions": "cluster.operate.versions",
     "node.interfaces": "node.common.interfaces",
+    "node.runtime.failpoints": "node.common.failpoints",
     "wire.access": "wire.server.access",
     "wire.accounts": "wire.server.accounts",
     "wire.admission": "wire.server.callers",

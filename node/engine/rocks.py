@@ -31,6 +31,7 @@ from rocksdict import (  # noqa: TID251
     WriteBatch,
 )
 
+from mailraft.node.common import failpoints
 from mailraft.node.engine import keys, priority
 from mailraft.node.engine.backend import Batch, DiskUsage, Table
 from mailraft.node.engine.errors import (
@@ -44,7 +45,6 @@ from mailraft.node.engine.errors import (
 )
 from mailraft.node.engine.files.folder import check_manifest
 from mailraft.node.engine.options import StoreOptions, database_options, family_options
-from mailraft.node.runtime import failpoints
 
 INCOMING_FOLDER = "incoming"  # tables of a snapshot that is being received
 

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self
 
+from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import (
     ApplyWrite,
     Configuration,
@@ -44,7 +45,6 @@ from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.snapshot import SnapshotSink, SnapshotSource
 from mailraft.node.engine.view import StateView
 from mailraft.node.engine.writes import carry_out, put_group
-from mailraft.node.runtime import failpoints
 
 # Raft's log begins behind a first entry that every replica is born with (pysyncobj's index 1).
 BIRTH_INDEX: Final = 1

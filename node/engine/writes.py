@@ -12,6 +12,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final, assert_never
 
+from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
@@ -36,7 +37,6 @@ from mailraft.node.engine.files.checksum import chain_digest
 from mailraft.node.engine.generations import Generations
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.records import AppliedPosition
-from mailraft.node.runtime import failpoints
 
 # Replicas are never all at one index. What they compare are the digests of the applied indexes that
 # MARK_EVERY divides: the same ones everywhere. So many are kept, 1,024 entries' worth.

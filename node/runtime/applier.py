@@ -16,6 +16,7 @@ from functools import partial
 
 from google.protobuf.message import DecodeError
 
+from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import (
     META_GROUP,
     Applied,
@@ -30,7 +31,6 @@ from mailraft.node.engine.store import Store
 from mailraft.node.replica.commands import messages_in
 from mailraft.node.replica.proposals import ENTRY_MESSAGES_MAX
 from mailraft.node.replica.shard import Replica
-from mailraft.node.runtime import failpoints
 from mailraft.node.runtime.entry_traces import EntryTraces
 
 log = logging.getLogger(__name__)

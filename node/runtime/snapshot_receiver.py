@@ -16,13 +16,13 @@ from dataclasses import dataclass, field
 import grpc
 
 from mailraft.internal.v1 import snapshot_pb2
+from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import ClusterView, GroupId, LogBase
 from mailraft.node.consensus.messages import SnapshotArrived
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import AppliedPosition, decode_configuration
 from mailraft.node.engine.snapshot import SnapshotDamagedError, SnapshotSink, Totals
 from mailraft.node.peers.identity import misdirected, refuse_impostor
-from mailraft.node.runtime import failpoints
 from mailraft.node.runtime.loop import Runtime
 from mailraft.node.runtime.snapshot_frames import pack_from_wire
 

@@ -15,7 +15,7 @@ import sys
 from mailraft.node.consensus.compaction import CompactionLimits
 
 try:
-    from mailraft.node.runtime import failpoints
+    from mailraft.node.common import failpoints
 except ImportError:  # 0.3.0
     from mailraft.node import failpoints
 

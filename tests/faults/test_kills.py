@@ -15,9 +15,9 @@ from tests.faults.load import Load, serves
 from tests.faults.rows import SERVES_AGAIN_S, judge
 
 from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.node.engine.store import Store
-from mailraft.node.runtime import failpoints
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from engine_machines import GROUP, all_entries
+from mailraft.node.common import failpoints
 from mailraft.node.engine import keys
 from mailraft.node.engine.store import Store
-from mailraft.node.runtime import failpoints
 from tidy import modules
 
 # A follower that compacts its log at 30 of 40, then goes over to a snapshot of the other folder.

@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ExitCode
+from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import (
     AppendEntries,
     Configuration,
@@ -25,7 +26,6 @@ from mailraft.node.engine.errors import DiskError, FileDamagedError
 from mailraft.node.engine.files import quarantine, scrub_files
 from mailraft.node.engine.store import Store
 from mailraft.node.repair import repairs as repair
-from mailraft.node.runtime import failpoints
 from three_nodes import SHARD, Nodes, all_up, until
 
 MESSAGES = 20

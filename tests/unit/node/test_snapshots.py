@@ -11,12 +11,13 @@ import grpc
 import pytest
 
 from mailraft.internal.v1 import peer_service_pb2_grpc, snapshot_pb2
+from mailraft.node.common import failpoints
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.settings import Settings
 from mailraft.node.engine import keys
 from mailraft.node.engine.snapshot import Pack
 from mailraft.node.engine.store import Store
-from mailraft.node.runtime import failpoints, snapshot_receiver, snapshot_sender
+from mailraft.node.runtime import snapshot_receiver, snapshot_sender
 from mailraft.wire import errors
 from three_nodes import SHARD, Nodes, until
 
