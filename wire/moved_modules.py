@@ -35,6 +35,7 @@ MOVED_MODULES = {
     "cluster.versions": "cluster.operate.versions",
     "node.interfaces": "node.common.interfaces",
     "node.runtime.failpoints": "node.common.failpoints",
+    "node.runtime.timing": "node.common.timing",
     "wire.access": "wire.server.access",
     "wire.accounts": "wire.server.accounts",
     "wire.admission": "wire.server.callers",

@@ -19,9 +19,9 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, Sampler
 from prometheus_client import CollectorRegistry
 
 from mailraft.internal.v1 import raft_pb2
+from mailraft.node.common.timing import EntryTimes, Flushes, answered
 from mailraft.node.consensus.messages import Appended
 from mailraft.node.runtime.entry_traces import EntryTraces
-from mailraft.node.runtime.timing import EntryTimes, Flushes, answered
 from mailraft.v1 import delivery_pb2
 from mailraft.wire import tracing
 from mailraft.wire.server.callers import CallerLimits, Callers

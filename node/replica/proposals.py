@@ -13,8 +13,8 @@ from collections.abc import Set
 from dataclasses import dataclass, field
 
 from mailraft.node.common.interfaces import Proposal
+from mailraft.node.common.timing import EntryTimes
 from mailraft.node.replica.commands import accounts_of, messages_of
-from mailraft.node.runtime.timing import EntryTimes
 from mailraft.wire import errors
 
 # Proposals that wait for the next entry; past it callers get OVERLOADED.

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakValueDictionary
 
+from mailraft.node.common import timing
 from mailraft.node.common.interfaces import (
     Applied,
     Effect,
@@ -28,14 +29,13 @@ from mailraft.node.common.interfaces import (
     StateMachine,
     View,
 )
+from mailraft.node.common.timing import EntryTimes
 from mailraft.node.consensus.messages import Propose
 from mailraft.node.replica import refusals
 from mailraft.node.replica.commands import repeats, request_of
 from mailraft.node.replica.durability import WAITS_MAX, DiskWaits, Need, only
 from mailraft.node.replica.proposals import Committed, Placed, ProposalQueue, Waiting
 from mailraft.node.replica.read_indexes import ReadIndexes
-from mailraft.node.runtime import timing
-from mailraft.node.runtime.timing import EntryTimes
 from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire import errors, feature_levels, tracing
 from mailraft.wire.server import observed

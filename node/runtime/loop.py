@@ -21,6 +21,7 @@ from functools import partial
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import GroupId, ReplicaId
+from mailraft.node.common.timing import Flushes
 from mailraft.node.consensus.host import Host
 from mailraft.node.consensus.messages import (
     Appended,
@@ -48,7 +49,6 @@ from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime.applier import Applier
 from mailraft.node.runtime.disk_thread import DiskThread
 from mailraft.node.runtime.entry_traces import EntryTraces
-from mailraft.node.runtime.timing import Flushes
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
