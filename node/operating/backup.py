@@ -16,11 +16,11 @@ import grpc
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import backup_service_pb2_grpc, command_pb2, record_pb2
 from mailraft.node.common.interfaces import GroupId, LogCorruptError, View
+from mailraft.node.common.throttle import Throttle
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, EngineError
 from mailraft.node.engine.snapshot import Pack, SnapshotSource
-from mailraft.node.operating.throttle import Throttle
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire

@@ -18,10 +18,10 @@ import grpc
 
 from mailraft.internal.v1 import audit_service_pb2, audit_service_pb2_grpc, record_pb2
 from mailraft.node.common.interfaces import GroupId
+from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, UnknownGroupError
 from mailraft.node.engine.store import Store
-from mailraft.node.operating.throttle import Throttle
 from mailraft.node.repair.repairs import Repairs
 from mailraft.node.repair.scrub import Scrub
 

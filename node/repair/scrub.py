@@ -21,6 +21,7 @@ from pathlib import Path
 import google_crc32c
 
 from mailraft.node.common.interfaces import GroupId, LogCorruptError
+from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine.errors import (
     CorruptionError,
     FileDamagedError,
@@ -29,7 +30,6 @@ from mailraft.node.engine.errors import (
 )
 from mailraft.node.engine.files.scrub_files import UNREAD, FileLook, Seen, files_of
 from mailraft.node.engine.store import Store
-from mailraft.node.operating.throttle import Throttle
 from mailraft.node.repair.rebuild import SCRUB_FILE
 from mailraft.wire import bodies
 

@@ -17,11 +17,11 @@ import grpc
 
 from mailraft.internal.v1 import peer_service_pb2_grpc, snapshot_pb2
 from mailraft.node.common.interfaces import ClusterView, node_of
+from mailraft.node.common.throttle import Throttle
 from mailraft.node.consensus.messages import SnapshotSent, SnapshotWanted
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.engine.snapshot import Pack, SnapshotSource
-from mailraft.node.operating.throttle import Throttle
 from mailraft.node.peers.streams import PEER_OPTIONS
 from mailraft.node.runtime.loop import Runtime
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire

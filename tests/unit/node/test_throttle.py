@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mailraft.node.operating.throttle import BYTES_PER_S, LATE_MS_FREE, SHARE_MIN, Throttle
+from mailraft.node.common.throttle import BYTES_PER_S, LATE_MS_FREE, SHARE_MIN, Throttle
 
 MIB = 1 << 20
 
@@ -22,7 +22,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     monkeypatch.setattr(asyncio, "sleep", sleep)
     # The module's own clock alone: the event loop keeps the real one.
     monkeypatch.setattr(
-        "mailraft.node.operating.throttle.time", SimpleNamespace(monotonic=lambda: sum(slept))
+        "mailraft.node.common.throttle.time", SimpleNamespace(monotonic=lambda: sum(slept))
     )
     return slept
 
