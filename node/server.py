@@ -34,6 +34,7 @@ from mailraft.node.common.interfaces import (
     ReplicaId,
     StateMachine,
 )
+from mailraft.node.common.metrics import NodeCollector, NodeMetrics
 from mailraft.node.common.throttle import LoopLag, Throttle
 from mailraft.node.consensus.host import Host
 from mailraft.node.consensus.settings import Settings
@@ -50,7 +51,6 @@ from mailraft.node.operating.disk_space import (
 )
 from mailraft.node.operating.hot_spots import HotSpots
 from mailraft.node.operating.inspect import InspectService
-from mailraft.node.operating.metrics import NodeCollector, NodeMetrics
 from mailraft.node.peers.agreement import Digests
 from mailraft.node.peers.clocks import PeerClocks, hand_over_while_off
 from mailraft.node.peers.digests import DigestExchange

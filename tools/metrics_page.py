@@ -7,9 +7,9 @@ from typing import Any, cast
 from prometheus_client import CollectorRegistry
 
 from mailraft.gateway.metrics import GatewayMetrics
+from mailraft.node.common.metrics import NodeCollector, NodeMetrics
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.backend import DiskUsage
-from mailraft.node.operating.metrics import NodeCollector, NodeMetrics
 from mailraft.node.repair.repairs import RepairFigures
 from mailraft.node.repair.scrub import ScrubState
 from mailraft.node.runtime.snapshot_sender import SnapshotMetrics

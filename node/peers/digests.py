@@ -16,7 +16,7 @@ import grpc
 
 from mailraft.internal.v1 import peer_service_pb2, peer_service_pb2_grpc
 from mailraft.node.common.interfaces import ClusterView, GroupId, Peer, ReplicaId, node_of
-from mailraft.node.operating.metrics import NodeMetrics
+from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.peers.agreement import Digests, compare
 from mailraft.node.runtime.hosting import Hosting
 from mailraft.node.runtime.loop import Runtime

@@ -21,6 +21,7 @@ from functools import partial
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import GroupId, ReplicaId
+from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.timing import Flushes
 from mailraft.node.consensus.host import Host
 from mailraft.node.consensus.messages import (
@@ -44,7 +45,6 @@ from mailraft.node.consensus.messages import (
 )
 from mailraft.node.consensus.settings import Settings
 from mailraft.node.engine.store import Store
-from mailraft.node.operating.metrics import NodeMetrics
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime.applier import Applier
 from mailraft.node.runtime.disk_thread import DiskThread

@@ -25,13 +25,13 @@ from mailraft.node.common.interfaces import (
     GroupId,
     replica_id,
 )
+from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.consensus.host import Host
 from mailraft.node.consensus.settings import Settings
 from mailraft.node.engine import keys
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.store import COPY_FOLDER, Store
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.operating.metrics import NodeMetrics
 from mailraft.node.recovery import service as recovery
 from mailraft.node.recovery.copies import Copies
 from mailraft.node.recovery.forcing import FORCED_VERSION, successor
