@@ -31,8 +31,8 @@ from mailraft.node.common.interfaces import (
     Put,
     replica_id,
 )
+from mailraft.node.engine.disk_space import GARBAGE_RATIO
 from mailraft.node.engine.store import BIRTH_INDEX, Store
-from mailraft.node.operating.disk_space import GARBAGE_RATIO
 
 GIB: Final = 1 << 30
 GROUPS: Final = 8

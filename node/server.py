@@ -38,17 +38,17 @@ from mailraft.node.common.metrics import NodeCollector, NodeMetrics
 from mailraft.node.common.throttle import LoopLag, Throttle
 from mailraft.node.consensus.host import Host
 from mailraft.node.consensus.settings import Settings
-from mailraft.node.engine.errors import CorruptionError, DiskError, FileDamagedError
-from mailraft.node.engine.files import quarantine
-from mailraft.node.engine.options import StoreOptions
-from mailraft.node.operating.backup import BackupService
-from mailraft.node.operating.control import ControlService
-from mailraft.node.operating.disk_space import (
+from mailraft.node.engine.disk_space import (
     DiskSpace,
     Reserve,
     collect_garbage,
     hand_over_while_full,
 )
+from mailraft.node.engine.errors import CorruptionError, DiskError, FileDamagedError
+from mailraft.node.engine.files import quarantine
+from mailraft.node.engine.options import StoreOptions
+from mailraft.node.operating.backup import BackupService
+from mailraft.node.operating.control import ControlService
 from mailraft.node.operating.hot_spots import HotSpots
 from mailraft.node.operating.inspect import InspectService
 from mailraft.node.peers.agreement import Digests

@@ -34,6 +34,7 @@ MOVED_MODULES = {
     "cluster.settings": "cluster.process.settings",
     "cluster.versions": "cluster.operate.versions",
     "node.interfaces": "node.common.interfaces",
+    "node.operating.disk_space": "node.engine.disk_space",
     "node.operating.metrics": "node.common.metrics",
     "node.operating.throttle": "node.common.throttle",
     "node.runtime.failpoints": "node.common.failpoints",

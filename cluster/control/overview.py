@@ -12,7 +12,7 @@ from mailraft.cluster.topology.zones import Node
 from mailraft.internal.v1 import control_pb2
 from mailraft.node.common.interfaces import META_GROUP, node_of
 from mailraft.node.engine.backend import DiskUsage
-from mailraft.node.operating.disk_space import nearly_full
+from mailraft.node.engine.disk_space import nearly_full
 from mailraft.v1 import admin_pb2, cluster_pb2
 
 # Long before a leader stops to stamp (node.clocks.SKEW_MS_MAX).

@@ -150,9 +150,9 @@ def caller_limits(settings: ServerSettings) -> CallerLimits:
 
 def _build_node(settings: NodeSettings, account_key: bytes) -> Server:
     from mailraft.cluster.control.member import Member
+    from mailraft.node.engine.disk_space import Reserve
     from mailraft.node.engine.options import StoreOptions
     from mailraft.node.native.library import core
-    from mailraft.node.operating.disk_space import Reserve
     from mailraft.node.server import NodeOptions
 
     if not settings.native_core:

@@ -18,7 +18,7 @@ from mailraft.node.native.library import core
 
 if TYPE_CHECKING:  # they count with NodeMetrics
     from mailraft.node.common.throttle import LoopLag
-    from mailraft.node.operating.disk_space import DiskSpace
+    from mailraft.node.engine.disk_space import DiskSpace
     from mailraft.node.repair.repairs import Repairs
     from mailraft.node.repair.scrub import Scrub
     from mailraft.node.runtime.loop import Runtime

@@ -13,7 +13,7 @@ import grpc
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, raft_pb2
 from mailraft.node.common.interfaces import ClusterView, GroupId
 from mailraft.node.common.throttle import LoopLag
-from mailraft.node.operating.disk_space import DiskSpace
+from mailraft.node.engine.disk_space import DiskSpace
 from mailraft.node.operating.sizes import ShardSizes
 from mailraft.node.peers.clocks import PeerClocks
 from mailraft.node.peers.digests import DigestExchange

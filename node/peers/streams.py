@@ -28,7 +28,7 @@ from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import ClusterView, Peer
 from mailraft.node.consensus.frames import is_bulk
 from mailraft.node.consensus.messages import Event, PeerDown, PeerUp
-from mailraft.node.operating.disk_space import DiskSpace
+from mailraft.node.engine.disk_space import DiskSpace
 from mailraft.node.peers.clocks import PeerClocks
 from mailraft.node.peers.identity import too_old
 from mailraft.wire import feature_levels

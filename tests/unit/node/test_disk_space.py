@@ -13,10 +13,10 @@ from mailraft.cluster.control.observed import HandOver
 from mailraft.cluster.control.plan import plan
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import node_of, replica_id
+from mailraft.node.engine import disk_space
 from mailraft.node.engine.backend import DiskUsage
+from mailraft.node.engine.disk_space import ROOM_AGAIN, DiskSpace, Reserve, nearly_full
 from mailraft.node.engine.errors import DiskFullError
-from mailraft.node.operating import disk_space
-from mailraft.node.operating.disk_space import ROOM_AGAIN, DiskSpace, Reserve, nearly_full
 from mailraft.wire import errors
 from seen_cluster import seen
 from three_nodes import Nodes, all_up, until
