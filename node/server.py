@@ -26,6 +26,10 @@ from mailraft.internal.v1 import (
     recovery_service_pb2_grpc,
 )
 from mailraft.node import services
+from mailraft.node.admin.backup import BackupService
+from mailraft.node.admin.control import ControlService
+from mailraft.node.admin.hot_spots import HotSpots
+from mailraft.node.admin.inspect import InspectService
 from mailraft.node.common.interfaces import (
     MAP_FILE,
     META_GROUP,
@@ -47,10 +51,6 @@ from mailraft.node.engine.disk_space import (
 from mailraft.node.engine.errors import CorruptionError, DiskError, FileDamagedError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.options import StoreOptions
-from mailraft.node.operating.backup import BackupService
-from mailraft.node.operating.control import ControlService
-from mailraft.node.operating.hot_spots import HotSpots
-from mailraft.node.operating.inspect import InspectService
 from mailraft.node.peers.agreement import Digests
 from mailraft.node.peers.clocks import PeerClocks, hand_over_while_off
 from mailraft.node.peers.digests import DigestExchange

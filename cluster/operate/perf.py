@@ -20,7 +20,7 @@ from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.operate.nodes import Nodes
 from mailraft.internal.v1 import inspect_service_pb2 as pb
 from mailraft.internal.v1 import inspect_service_pb2_grpc
-from mailraft.node.operating.inspect import synced_writes_us
+from mailraft.node.admin.inspect import synced_writes_us
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from mailraft.node.admin.backup import BackupService
 from mailraft.node.common.interfaces import (
     ApplyWrite,
     Configuration,
@@ -22,7 +23,6 @@ from mailraft.node.consensus.messages import GroupStatus
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.options import StoreOptions
-from mailraft.node.operating.backup import BackupService
 from mailraft.node.recovery.copies import Copies
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.repair.rebuild import FileDamage, open_store

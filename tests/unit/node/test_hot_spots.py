@@ -9,8 +9,8 @@ import pytest
 
 from mailraft.internal.v1 import inspect_service_pb2 as pb
 from mailraft.internal.v1 import inspect_service_pb2_grpc
-from mailraft.node.operating import hot_spots, inspect
-from mailraft.node.operating.hot_spots import INTERVAL_S, KEYS_MAX, HotSpots, parts
+from mailraft.node.admin import hot_spots, inspect
+from mailraft.node.admin.hot_spots import INTERVAL_S, KEYS_MAX, HotSpots, parts
 from mailraft.v1 import batch_pb2, delivery_pb2, message_service_pb2
 from mailraft.wire.credentials import Insecure, open_channel
 from mailraft.wire.server.access import TABLE, Role

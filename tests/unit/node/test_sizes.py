@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dict_view import DictView
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.admin.sizes import ACCOUNTS_A_STEP, ShardSizes
 from mailraft.node.common.interfaces import Put
 from mailraft.node.engine import keys
-from mailraft.node.operating.sizes import ACCOUNTS_A_STEP, ShardSizes
 
 
 def shard(*sizes: int) -> DictView:

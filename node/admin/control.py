@@ -11,10 +11,10 @@ from typing import Any
 import grpc
 
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, raft_pb2
+from mailraft.node.admin.sizes import ShardSizes
 from mailraft.node.common.interfaces import ClusterView, GroupId
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.disk_space import DiskSpace
-from mailraft.node.operating.sizes import ShardSizes
 from mailraft.node.peers.clocks import PeerClocks
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.peers.identity import refuse_stranger

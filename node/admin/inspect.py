@@ -12,8 +12,8 @@ from typing import Any
 import grpc
 
 from mailraft.internal.v1 import inspect_service_pb2, inspect_service_pb2_grpc
+from mailraft.node.admin.hot_spots import HotSpots, Top
 from mailraft.node.common.interfaces import ClusterView, Peer
-from mailraft.node.operating.hot_spots import HotSpots, Top
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials, open_channel
 from mailraft.wire.server.observed import pseudonym
