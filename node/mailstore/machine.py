@@ -16,6 +16,7 @@ from mailraft.node.mailstore.accounts import (
     mailbox_change,
 )
 from mailraft.node.mailstore.errors import Refused, UnknownFormatError
+from mailraft.node.mailstore.maintenance import derivation, do_chore
 from mailraft.node.mailstore.messages import (
     blobs,
     delivery,
@@ -27,7 +28,6 @@ from mailraft.node.mailstore.messages import (
     uploads,
 )
 from mailraft.node.mailstore.transaction import Context, Transaction
-from mailraft.node.mailstore.upkeep import derivation, do_chore
 
 # Behind so many unusual commands of an entry the native core is not asked again: each time it looks
 # at all that follow.

@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable, Iterable
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.mailstore.upkeep import chores
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.replica.shard import Replica
 from mailraft.wire import errors
 

@@ -15,8 +15,8 @@ from prometheus_client import Counter
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.throttle import Throttle
+from mailraft.node.mailstore.maintenance import derivation
 from mailraft.node.mailstore.queries import queries
-from mailraft.node.mailstore.upkeep import derivation
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import Call, Node
 from mailraft.node.services.mime.derive import PARSER_LEVEL, PARSER_VERSION

@@ -19,6 +19,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.machine import MailStateMachine
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.queries import (
     changes,
     changes_mailbox,
@@ -26,7 +27,6 @@ from mailraft.node.mailstore.queries import (
     queries,
     threads,
 )
-from mailraft.node.mailstore.upkeep import chores
 from mailraft.v1 import error_pb2, message_pb2
 from mailraft.wire import bodies
 

@@ -20,8 +20,8 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.machine import MailStateMachine
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.queries import queries
-from mailraft.node.mailstore.upkeep import chores
 from mailraft.wire import bodies
 
 T = TypeVar("T")

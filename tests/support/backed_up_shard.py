@@ -28,7 +28,7 @@ from mailraft.node.engine.records import configuration_of
 from mailraft.node.engine.snapshot import rows_of
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.mailstore.upkeep import chores
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.recovery import forcing
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import bodies

@@ -10,8 +10,8 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.queries import queries
-from mailraft.node.mailstore.upkeep import chores
 
 _Position = tuple[int, int]
 _Members = dict[int, list[tuple[record_pb2.MessageRecord, record_pb2.MembershipRecord]]]

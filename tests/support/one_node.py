@@ -20,7 +20,7 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.topology import mapfile
 from mailraft.cluster.topology.maps import ClusterMaps
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.upkeep import chores
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.housekeeper import Housekeeper
 from mailraft.node.server import NodeOptions, NodeServer

@@ -9,9 +9,9 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.errors import Refused, mailbox_not_found
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.queries.deleted_mailboxes import being_cleared
 from mailraft.node.mailstore.transaction import Context
-from mailraft.node.mailstore.upkeep import chores
 from mailraft.v1 import error_pb2
 from mailraft.wire.slots import slot_of
 

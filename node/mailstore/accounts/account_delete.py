@@ -17,9 +17,9 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import open_account, state_of
 from mailraft.node.mailstore.errors import Refused
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.messages import blobs, uploads
 from mailraft.node.mailstore.transaction import Context, Transaction
-from mailraft.node.mailstore.upkeep import chores
 from mailraft.v1 import error_pb2
 
 

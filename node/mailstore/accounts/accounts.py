@@ -8,8 +8,8 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts import account_delete, logins, mailbox_change
 from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account, prefix_of
 from mailraft.node.mailstore.errors import Refused, limit_reached
+from mailraft.node.mailstore.maintenance import retention
 from mailraft.node.mailstore.transaction import Context
-from mailraft.node.mailstore.upkeep import retention
 from mailraft.v1 import common_pb2, error_pb2
 
 _ACCOUNT = record_pb2.OBJECT_KIND_ACCOUNT

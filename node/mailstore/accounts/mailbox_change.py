@@ -13,10 +13,10 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account
 from mailraft.node.mailstore.errors import Refused, bad_field, limit_reached, mailbox_not_found
+from mailraft.node.mailstore.maintenance import chores, retention
 from mailraft.node.mailstore.messages import expunge, memberships
 from mailraft.node.mailstore.queries import changes_rows
 from mailraft.node.mailstore.transaction import Context
-from mailraft.node.mailstore.upkeep import chores, retention
 from mailraft.v1 import common_pb2, error_pb2
 
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX

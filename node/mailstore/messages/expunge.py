@@ -16,10 +16,10 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account
 from mailraft.node.mailstore.errors import bad_field, check_reply
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.messages import blobs, memberships, selection, threads
 from mailraft.node.mailstore.messages.selection import Selected
 from mailraft.node.mailstore.transaction import Context, Transaction
-from mailraft.node.mailstore.upkeep import chores
 
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
 ANY_MAILBOX = 0  # of expunged_at rows

@@ -15,10 +15,10 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_not_found, prefix_of, state_of
 from mailraft.node.mailstore.errors import Refused, bad_field
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.messages import blobs
 from mailraft.node.mailstore.shard_clock import request_id_reused
 from mailraft.node.mailstore.transaction import Context, Transaction
-from mailraft.node.mailstore.upkeep import chores
 from mailraft.v1 import error_pb2
 
 

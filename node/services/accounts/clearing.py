@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.queries import queries
-from mailraft.node.mailstore.upkeep import chores
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import Call
 from mailraft.v1 import error_pb2

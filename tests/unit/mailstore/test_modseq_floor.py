@@ -7,8 +7,8 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, Proposal
 from mailraft.node.mailstore import renumber, rules
 from mailraft.node.mailstore.machine import MailStateMachine
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.queries import changes_shard, queries
-from mailraft.node.mailstore.upkeep import chores
 
 FLOOR = 2**51
 START_MS = 1_700_000_000_000

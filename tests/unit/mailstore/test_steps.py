@@ -6,7 +6,7 @@ from apply_driver import ApplyDriver
 from mailbox_driver import START_MS, CreateAccount, CreateMailbox
 from mailraft.internal.v1.command_pb2 import Command
 from mailraft.node.common.interfaces import Proposal
-from mailraft.node.mailstore.upkeep import chores
+from mailraft.node.mailstore.maintenance import chores
 
 
 @pytest.mark.parametrize(

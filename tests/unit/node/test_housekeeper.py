@@ -15,7 +15,7 @@ from tests.unit.services.test_node import (
     running,
 )
 
-from mailraft.node.mailstore.upkeep import chores
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.runtime.housekeeper import STEPS_PER_TURN_MAX, Housekeeper
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2, message_service_pb2
 from mailraft.wire import tokens

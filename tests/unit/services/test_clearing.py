@@ -17,8 +17,8 @@ from mailraft.client import Ack, AsyncClient, ObjectType, errors
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import prefix_of
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.queries import deleted_mailboxes
-from mailraft.node.mailstore.upkeep import chores
 from mailraft.node.runtime import housekeeper
 from mailraft.node.services.accounts import clearing
 from mailraft.node.services.accounts.usage import Usage

@@ -11,7 +11,7 @@ from mailraft.node.common.interfaces import Delete, Put
 from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import prefix_of
-from mailraft.node.mailstore.upkeep import derivation
+from mailraft.node.mailstore.maintenance import derivation
 from mailraft.node.services.derive_again import DeriveAgain
 from mailraft.node.services.mime.derive import PARSER_LEVEL, PARSER_VERSION, derive
 from mailraft.v1 import delivery_pb2, message_pb2

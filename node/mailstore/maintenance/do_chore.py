@@ -14,10 +14,10 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts import account_delete, mailbox_change
 from mailraft.node.mailstore.accounts.account_change import AccountChange, prefix_of
 from mailraft.node.mailstore.errors import bad_field
+from mailraft.node.mailstore.maintenance import chores, retention
 from mailraft.node.mailstore.messages import expunge, uploads
 from mailraft.node.mailstore.queries import changes_rows
 from mailraft.node.mailstore.transaction import Context
-from mailraft.node.mailstore.upkeep import chores, retention
 
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
 _Step = Callable[[AccountChange, command_pb2.DoChore], bool]

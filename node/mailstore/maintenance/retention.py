@@ -5,10 +5,10 @@ from __future__ import annotations
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange
+from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.mailstore.messages import expunge, memberships, selection
 from mailraft.node.mailstore.messages.selection import Selected
 from mailraft.node.mailstore.queries import queries
-from mailraft.node.mailstore.upkeep import chores
 
 
 def set_rule(
