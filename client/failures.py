@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from mailraft.router.routing.failures import commit_unknown
+from mailraft.router.core.failures import commit_unknown
 from mailraft.wire import errors
 
 # Fields of requests whose parameter in our methods has another name.

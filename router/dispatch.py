@@ -1,5 +1,5 @@
 """A request in, the answer of the right node out: what the router and AsyncClient have in common.
-Carries out what a Call says (mailraft.router.routing.call).
+Carries out what a Call says (mailraft.router.core.call).
 
     dispatcher = await Dispatcher.connect(["127.0.0.1:7400"], Credentials("certs", "client"))
     result = await dispatcher.deliver(delivery, write_options, deadline_s)
@@ -20,32 +20,32 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from mailraft.router import own_map
-from mailraft.router.first_tries import Begun, FirstTries
-from mailraft.router.interrupt import Interrupt
-from mailraft.router.lanes import UNITS_OF_ONE, Lanes, Small, kind_of, units_of
-from mailraft.router.nodes import Nodes, Refresh, fetch_capabilities, fetch_map
-from mailraft.router.pool import Pool
-from mailraft.router.routing.attempts import Goal, Target
-from mailraft.router.routing.call import Ask, Call, FetchMap, Wait
-from mailraft.router.routing.failures import LostError, NoAnswerError, commit_unknown
-from mailraft.router.routing.goals import (
+from mailraft.router.core.attempts import Goal, Target
+from mailraft.router.core.call import Ask, Call, FetchMap, Wait
+from mailraft.router.core.failures import LostError, NoAnswerError, commit_unknown
+from mailraft.router.core.goals import (
     delivery_goal,
     forwarded,
     goal_of,
     level_of,
     read_anywhere,
 )
-from mailraft.router.routing.listing import Listing
-from mailraft.router.routing.methods import (
+from mailraft.router.core.listing import Listing
+from mailraft.router.core.methods import (
     Method,
     Route,
     batched_method,
     method_of,
     small_change,
 )
-from mailraft.router.routing.recipients import Part, split
-from mailraft.router.routing.stand_in import stand_in_map
-from mailraft.router.routing.table import RoutingTable
+from mailraft.router.core.recipients import Part, split
+from mailraft.router.core.stand_in import stand_in_map
+from mailraft.router.core.table import RoutingTable
+from mailraft.router.first_tries import Begun, FirstTries
+from mailraft.router.interrupt import Interrupt
+from mailraft.router.lanes import UNITS_OF_ONE, Lanes, Small, kind_of, units_of
+from mailraft.router.nodes import Nodes, Refresh, fetch_capabilities, fetch_map
+from mailraft.router.pool import Pool
 from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, limits, tracing

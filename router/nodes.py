@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from mailraft.router.interrupt import Interrupt
-from mailraft.router.pool import Metadata, Node, Pool
-from mailraft.router.routing.balancer import Balancer
-from mailraft.router.routing.call import (
+from mailraft.router.core.balancer import Balancer
+from mailraft.router.core.call import (
     ASK_TIMEOUT_S,
     REST_FIRST_S,
     REST_MAX_S,
     SILENT_S,
     silence,
 )
-from mailraft.router.routing.methods import METHODS
-from mailraft.router.routing.table import Place, RoutingTable, WrongClusterError
+from mailraft.router.core.methods import METHODS
+from mailraft.router.core.table import Place, RoutingTable, WrongClusterError
+from mailraft.router.interrupt import Interrupt
+from mailraft.router.pool import Metadata, Node, Pool
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.metadata import EPOCH_KEY

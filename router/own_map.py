@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 from google.protobuf.message import Message
 
-from mailraft.router.routing.table import RoutingTable
+from mailraft.router.core.table import RoutingTable
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.slots import slot_of
 

@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 import grpc
 
-from mailraft.router.routing.failures import LostError
+from mailraft.router.core.failures import LostError
 from mailraft.v1 import tunnel_pb2 as pb
 from mailraft.wire import errors, limits
 from mailraft.wire.server.tunnel import PATH

@@ -11,18 +11,18 @@ from typing import Any
 
 import grpc
 
-from mailraft.router.dispatch import Dispatcher
-from mailraft.router.nodes import Nodes
-from mailraft.router.routing.attempts import Goal, Target
-from mailraft.router.routing.call import Ask, Call
-from mailraft.router.routing.methods import METHODS
-from mailraft.router.routing.subscriptions import (
+from mailraft.router.core.attempts import Goal, Target
+from mailraft.router.core.call import Ask, Call
+from mailraft.router.core.methods import METHODS
+from mailraft.router.core.subscriptions import (
     ACCOUNTS_PER_STREAM_MAX,
     EVENTS_WAITING_MAX,
     HEARTBEAT_S,
     SILENT_S,
     Subscriptions,
 )
+from mailraft.router.dispatch import Dispatcher
+from mailraft.router.nodes import Nodes
 from mailraft.v1 import change_pb2, error_pb2
 from mailraft.wire import errors, limits
 from mailraft.wire.server import access

@@ -14,9 +14,9 @@ from mailraft.node.repair.repairs import RepairFigures
 from mailraft.node.repair.scrub import ScrubState
 from mailraft.node.runtime.snapshot_sender import SnapshotMetrics
 from mailraft.router.collector import DispatchCollector
+from mailraft.router.core.hedging import Hedging
+from mailraft.router.core.retries import Retries
 from mailraft.router.lanes import LaneCounts
-from mailraft.router.routing.hedging import Hedging
-from mailraft.router.routing.retries import Retries
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 
 PAGE = """\

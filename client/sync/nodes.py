@@ -1,5 +1,5 @@
 """The nodes of a cluster as threads and greenlets reach them: carries out what a Call says
-(mailraft.router.routing.call).
+(mailraft.router.core.call).
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 import grpc
 
 from mailraft.client.settings import CLOSED, Settings
-from mailraft.router.routing.attempts import Target
-from mailraft.router.routing.balancer import Balancer
-from mailraft.router.routing.call import (
+from mailraft.router.core.attempts import Target
+from mailraft.router.core.balancer import Balancer
+from mailraft.router.core.call import (
     ASK_TIMEOUT_S,
     REST_FIRST_S,
     Ask,
@@ -24,10 +24,10 @@ from mailraft.router.routing.call import (
     Wait,
     silence,
 )
-from mailraft.router.routing.loads import Loads
-from mailraft.router.routing.methods import METHODS, Method
-from mailraft.router.routing.stand_in import stand_in_map
-from mailraft.router.routing.table import WrongClusterError
+from mailraft.router.core.loads import Loads
+from mailraft.router.core.methods import METHODS, Method
+from mailraft.router.core.stand_in import stand_in_map
+from mailraft.router.core.table import WrongClusterError
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import bodies, credentials, errors, feature_levels, tracing
 from mailraft.wire.greeting import greet_all

@@ -1,7 +1,7 @@
 """How Client reaches the cluster: one call at a time, for threads and for gevent.
 
 The router's Dispatcher needs an event loop, which a thread patched by gevent cannot run beside its
-own. So each call travels alone, by the same rules (mailraft.router.routing).
+own. So each call travels alone, by the same rules (mailraft.router.core).
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from mailraft.client.settings import Settings
 from mailraft.client.sync.nodes import Nodes
 from mailraft.client.sync.watch import Watches
 from mailraft.client.watching import Watching
-from mailraft.router.routing.attempts import Goal, Target
-from mailraft.router.routing.call import Ask, Call
-from mailraft.router.routing.goals import (
+from mailraft.router.core.attempts import Goal, Target
+from mailraft.router.core.call import Ask, Call
+from mailraft.router.core.goals import (
     delivery_goal,
     forwarded,
     goal_of,
@@ -28,10 +28,10 @@ from mailraft.router.routing.goals import (
     read_anywhere,
     upload_goal,
 )
-from mailraft.router.routing.listing import Listing
-from mailraft.router.routing.methods import METHODS, Method, Route, method_of
-from mailraft.router.routing.recipients import Part, split
-from mailraft.router.routing.table import CLUSTER
+from mailraft.router.core.listing import Listing
+from mailraft.router.core.methods import METHODS, Method, Route, method_of
+from mailraft.router.core.recipients import Part, split
+from mailraft.router.core.table import CLUSTER
 from mailraft.v1 import blob_pb2, change_pb2, common_pb2, delivery_pb2
 from mailraft.wire import errors, tracing
 

@@ -16,10 +16,10 @@ import grpc
 
 from mailraft.client.sync.nodes import Nodes
 from mailraft.client.watching import Watching
-from mailraft.router.routing.attempts import Goal, Target
-from mailraft.router.routing.call import Ask, Call
-from mailraft.router.routing.methods import METHODS
-from mailraft.router.routing.subscriptions import (
+from mailraft.router.core.attempts import Goal, Target
+from mailraft.router.core.call import Ask, Call
+from mailraft.router.core.methods import METHODS
+from mailraft.router.core.subscriptions import (
     EVENTS_WAITING_MAX,
     HEARTBEAT_S,
     SILENT_S,

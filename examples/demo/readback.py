@@ -17,7 +17,7 @@ from examples.demo.delivery import Ledger
 from examples.demo.replica import Body, Replica
 from mailraft.client import MailraftError
 from mailraft.cluster.errors import ClusterError
-from mailraft.router.routing.table import Topology
+from mailraft.router.core.table import Topology
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import AnyCredentials, open_channel
 

@@ -17,9 +17,9 @@ from tests.unit.router.test_hedge import FAST_S, KIND, delay, experienced, read
 
 from mailraft.client.settings import Settings
 from mailraft.client.sync.transport import Transport
-from mailraft.router.routing.call import SILENT_S
-from mailraft.router.routing.failures import LostError
-from mailraft.router.routing.retries import TRY_TIMEOUT_S
+from mailraft.router.core.call import SILENT_S
+from mailraft.router.core.failures import LostError
+from mailraft.router.core.retries import TRY_TIMEOUT_S
 from mailraft.v1 import blob_pb2, common_pb2, error_pb2, mailbox_pb2
 from mailraft.wire import errors
 

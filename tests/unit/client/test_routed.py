@@ -12,7 +12,7 @@ from tests.unit.router.fakes import FakeCluster, delivery_to, fake_cluster
 from mailraft.client import AsyncClient, Client
 from mailraft.client.settings import Settings
 from mailraft.client.sync.transport import Transport
-from mailraft.router.routing.call import SILENT_S
+from mailraft.router.core.call import SILENT_S
 from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2, error_pb2
 
 QUORUM_UNAVAILABLE = error_pb2.ERROR_REASON_QUORUM_UNAVAILABLE

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import grpc
 import pytest
 
-from mailraft.router.routing.attempts import (
+from mailraft.router.core.attempts import (
     LONG_TRY_TIMEOUT_S,
     PAUSE_MAX_S,
     TRIES_MAX,
@@ -17,9 +17,9 @@ from mailraft.router.routing.attempts import (
     Target,
     try_took,
 )
-from mailraft.router.routing.failures import LostError, NoAnswerError, UnreachableError, failure
-from mailraft.router.routing.methods import Duration
-from mailraft.router.routing.retries import TRY_TIMEOUT_S, Budget, Retries
+from mailraft.router.core.failures import LostError, NoAnswerError, UnreachableError, failure
+from mailraft.router.core.methods import Duration
+from mailraft.router.core.retries import TRY_TIMEOUT_S, Budget, Retries
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 from mailraft.wire.deadlines import MARGIN_S, passed_on

@@ -6,11 +6,11 @@ import pytest
 from tests.unit.router.test_hedge import FAST_S, KIND, experienced
 from tests.unit.router.test_places import Clock, cluster_map
 
-from mailraft.router.routing.attempts import Goal, Target
-from mailraft.router.routing.balancer import Balancer
-from mailraft.router.routing.call import SILENT_S, Ask, Call, FetchMap, Wait
-from mailraft.router.routing.failures import LostError
-from mailraft.router.routing.loads import Loads
+from mailraft.router.core.attempts import Goal, Target
+from mailraft.router.core.balancer import Balancer
+from mailraft.router.core.call import SILENT_S, Ask, Call, FetchMap, Wait
+from mailraft.router.core.failures import LostError
+from mailraft.router.core.loads import Loads
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 

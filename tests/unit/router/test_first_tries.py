@@ -9,8 +9,8 @@ import pytest
 from tests.unit.router.fakes import delivery_to, dispatching, fake_cluster, method
 from tests.unit.router.test_hedge import KIND, experienced, read
 
+from mailraft.router.core.call import Call
 from mailraft.router.dispatch import Dispatcher
-from mailraft.router.routing.call import Call
 from mailraft.v1 import common_pb2
 from mailraft.wire import errors
 

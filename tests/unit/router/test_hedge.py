@@ -17,21 +17,21 @@ from tests.unit.router.fakes import (
     method,
 )
 
-from mailraft.router.dispatch import Dispatcher
-from mailraft.router.routing.attempts import Goal, Target
-from mailraft.router.routing.call import Ask, Call
-from mailraft.router.routing.failures import LostError
-from mailraft.router.routing.goals import goal_of, read_anywhere
-from mailraft.router.routing.hedging import (
+from mailraft.router.core.attempts import Goal, Target
+from mailraft.router.core.call import Ask, Call
+from mailraft.router.core.failures import LostError
+from mailraft.router.core.goals import goal_of, read_anywhere
+from mailraft.router.core.hedging import (
     AFTER_MIN_S,
     HEDGE_RATIO,
     HEDGE_RESERVE,
     SAMPLES_MIN,
     Hedging,
 )
-from mailraft.router.routing.methods import METHODS, Method
-from mailraft.router.routing.stand_in import stand_in_map
-from mailraft.router.routing.table import Topology
+from mailraft.router.core.methods import METHODS, Method
+from mailraft.router.core.stand_in import stand_in_map
+from mailraft.router.core.table import Topology
+from mailraft.router.dispatch import Dispatcher
 from mailraft.v1 import common_pb2, mailbox_pb2, message_service_pb2
 from mailraft.wire import errors
 

@@ -8,12 +8,12 @@ from collections import Counter
 
 import pytest
 
-from mailraft.router.routing.attempts import Attempts, Goal, Target
-from mailraft.router.routing.balancer import Balancer
-from mailraft.router.routing.hedging import RENEWED_AFTER, SAMPLES_MAX, SAMPLES_MIN, Hedging
-from mailraft.router.routing.loads import FORGIVEN_S, Loads
-from mailraft.router.routing.retries import Retries
-from mailraft.router.routing.table import CLUSTER
+from mailraft.router.core.attempts import Attempts, Goal, Target
+from mailraft.router.core.balancer import Balancer
+from mailraft.router.core.hedging import RENEWED_AFTER, SAMPLES_MAX, SAMPLES_MIN, Hedging
+from mailraft.router.core.loads import FORGIVEN_S, Loads
+from mailraft.router.core.retries import Retries
+from mailraft.router.core.table import CLUSTER
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import errors
 from mailraft.wire.slots import SLOTS

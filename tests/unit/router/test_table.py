@@ -8,8 +8,8 @@ from types import ModuleType
 import pytest
 from tests.unit.router.fakes import FakeCluster
 
-from mailraft.router.routing.methods import METHODS, Route, account_of, method_of, repeatable
-from mailraft.router.routing.table import RoutingTable, WrongClusterError
+from mailraft.router.core.methods import METHODS, Route, account_of, method_of, repeatable
+from mailraft.router.core.table import RoutingTable, WrongClusterError
 from mailraft.v1 import (
     account_pb2,
     admin_pb2,

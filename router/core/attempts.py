@@ -16,10 +16,10 @@ import enum
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from mailraft.router.routing.failures import LostError, NoAnswerError, UnreachableError
-from mailraft.router.routing.methods import Duration
-from mailraft.router.routing.retries import TRY_TIMEOUT_S, Retries
-from mailraft.router.routing.table import CLUSTER, Place
+from mailraft.router.core.failures import LostError, NoAnswerError, UnreachableError
+from mailraft.router.core.methods import Duration
+from mailraft.router.core.retries import TRY_TIMEOUT_S, Retries
+from mailraft.router.core.table import CLUSTER, Place
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 

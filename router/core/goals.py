@@ -8,8 +8,8 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from mailraft.router.routing.attempts import Goal, Target
-from mailraft.router.routing.methods import (
+from mailraft.router.core.attempts import Goal, Target
+from mailraft.router.core.methods import (
     Duration,
     Method,
     Route,
@@ -17,7 +17,7 @@ from mailraft.router.routing.methods import (
     repeatable,
     waits_for_replicas,
 )
-from mailraft.router.routing.table import CLUSTER, Topology
+from mailraft.router.core.table import CLUSTER, Topology
 from mailraft.v1 import common_pb2
 
 PATIENCE_FACTOR = 1.25

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from types import TracebackType
 
-from mailraft.router.routing.failures import LostError, NoAnswerError, UnreachableError, failure
+from mailraft.router.core.failures import LostError, NoAnswerError, UnreachableError, failure
 from mailraft.wire import errors
 
 # The weight of the newest answer.

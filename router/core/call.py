@@ -16,10 +16,10 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import NamedTuple
 
-from mailraft.router.routing.attempts import Attempts, Goal, Target
-from mailraft.router.routing.balancer import Balancer
-from mailraft.router.routing.failures import NoAnswerError
-from mailraft.router.routing.table import Place
+from mailraft.router.core.attempts import Attempts, Goal, Target
+from mailraft.router.core.balancer import Balancer
+from mailraft.router.core.failures import NoAnswerError
+from mailraft.router.core.table import Place
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 

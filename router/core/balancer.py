@@ -11,12 +11,12 @@ import time
 from collections.abc import Callable, Hashable, Sequence
 from random import Random
 
-from mailraft.router.routing.attempts import Attempts, Goal, Target, try_took
-from mailraft.router.routing.failures import NoAnswerError
-from mailraft.router.routing.hedging import Hedging
-from mailraft.router.routing.loads import Loads
-from mailraft.router.routing.retries import Retries
-from mailraft.router.routing.table import CLUSTER, Place, RoutingTable
+from mailraft.router.core.attempts import Attempts, Goal, Target, try_took
+from mailraft.router.core.failures import NoAnswerError
+from mailraft.router.core.hedging import Hedging
+from mailraft.router.core.loads import Loads
+from mailraft.router.core.retries import Retries
+from mailraft.router.core.table import CLUSTER, Place, RoutingTable
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 
-from mailraft.router.routing.retries import Budget
+from mailraft.router.core.retries import Budget
 
 # Of all such reads, and at once.
 HEDGE_RATIO = 0.05

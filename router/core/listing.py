@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from mailraft.router.routing.table import RoutingTable
+from mailraft.router.core.table import RoutingTable
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits, tokens
 
