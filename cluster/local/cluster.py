@@ -42,7 +42,7 @@ from mailraft.cluster.process.log_level import LogLevel
 from mailraft.cluster.topology import mapfile
 from mailraft.cluster.topology.addresses import split_address
 from mailraft.cluster.topology.maps import FILE_NAME
-from mailraft.router.ring import WEIGHT_SHARE_MILLI
+from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 

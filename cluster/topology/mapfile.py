@@ -21,7 +21,7 @@ from mailraft.cluster.topology.placement import place
 from mailraft.cluster.topology.zones import Node, PlacementError
 from mailraft.node.common.interfaces import META_GROUP, node_of, replica_id
 from mailraft.node.engine.files.watermark import sync_path
-from mailraft.router.ring import slot_ranges
+from mailraft.router.core.ring import slot_ranges
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import feature_levels
 from mailraft.wire.slots import SLOTS

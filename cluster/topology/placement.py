@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from mailraft.cluster.topology.leaders import spread_leaders
 from mailraft.cluster.topology.zones import Node, Topology
-from mailraft.router.ring import Ring
+from mailraft.router.core.ring import Ring
 
 # The nodes of each shard's replicas. The first is the preferred leader.
 Placement = Mapping[int, tuple[int, ...]]

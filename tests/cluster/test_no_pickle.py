@@ -34,7 +34,7 @@ from mailraft.cluster.topology import mapfile
 from mailraft.internal.v1 import peer_service_pb2_grpc, raft_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, replica_id
 from mailraft.node.consensus.messages import entry_to_wire
-from mailraft.router import ring
+from mailraft.router.core import ring
 from mailraft.v1 import account_pb2, cluster_pb2
 from mailraft.wire import feature_levels
 from mailraft.wire.credentials import Credentials, open_channel, open_sync_channel

@@ -28,7 +28,7 @@ from mailraft.cluster.local import ports
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.topology import mapfile
 from mailraft.node.common.interfaces import replica_id
-from mailraft.router.ring import WEIGHT_SHARE_MILLI
+from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
 from mailraft.v1 import cluster_pb2, error_pb2
 
 pytestmark = pytest.mark.timeout(200)

@@ -85,7 +85,7 @@ def test_a_bad_module_is_found(check: Check, name: str, text: str, instead: str)
 
 GOOD: list[tuple[Check, str, str]] = [
     (tidy.unseeded_chance, PURE, "from random import Random\nRandom(7)"),
-    (tidy.unseeded_chance, "mailraft.router.ring", "import random\nrandom.random()"),
+    (tidy.unseeded_chance, "mailraft.router.core.ring", "import random\nrandom.random()"),
     (tidy.banned_methods, STORE, "counts.items()  # tidy: a plain dict"),
     (tidy.banned_methods, PURE, "counts.items()"),
     (tidy.dead_modules, "examples.demo", "x = 1"),
@@ -101,7 +101,7 @@ def test_a_good_module_passes(check: Check, name: str, text: str) -> None:
 @pytest.mark.parametrize(
     ("path", "text", "rule"),
     [
-        ("router/ring.py", "print(1)", "T201"),
+        ("router/core/ring.py", "print(1)", "T201"),
         ("node/replica/shard.py", "def f():\n    import rocksdict", "TID251"),
         ("node/consensus/group.py", "import rocksdict", "TID251"),
         ("node/engine/store.py", "from pysyncobj.syncobj import SyncObj", "TID251"),
@@ -130,7 +130,7 @@ def test_import_linter_finds_a_wrong_direction(tmp_path: Path) -> None:
     """
     bad = {
         "wire/slots": "from mailraft.router import x",
-        "router/ring": "from mailraft import client",
+        "router/core/ring": "from mailraft import client",
         "client/api": "from mailraft.node import shard",
         "node/replica/shard": "from ...cluster import map",
         "node/replica/host": "import mailraft.router",

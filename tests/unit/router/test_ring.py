@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from mailraft.router.ring import Ring, slot_ranges
+from mailraft.router.core.ring import Ring, slot_ranges
 from mailraft.wire.slots import SLOTS
 
 
