@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from mailraft.router.dispatch import Dispatcher
+from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.lanes import LaneCounts
 
 

@@ -15,9 +15,9 @@ from google.protobuf.message import Message
 from grpc_reflection.v1alpha import reflection
 from prometheus_client import CollectorRegistry
 
+from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.collector import DispatchCollector
 from mailraft.router.core.methods import METHODS, SERVICES, Method, Route, account_of
-from mailraft.router.dispatch import Dispatcher
 from mailraft.router.follow import follow
 from mailraft.router.health import HEALTH_SERVICE, Health
 from mailraft.router.nodes import Refresh

@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc
 
+from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.attempts import Goal, Target
 from mailraft.router.core.call import Ask, Call
 from mailraft.router.core.methods import METHODS
@@ -21,7 +22,6 @@ from mailraft.router.core.subscriptions import (
     SILENT_S,
     Subscriptions,
 )
-from mailraft.router.dispatch import Dispatcher
 from mailraft.router.nodes import Nodes
 from mailraft.v1 import change_pb2, error_pb2
 from mailraft.wire import errors, limits

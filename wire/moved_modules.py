@@ -50,6 +50,7 @@ MOVED_MODULES = {
     "node.operating.throttle": "node.common.throttle",
     "node.runtime.failpoints": "node.common.failpoints",
     "node.runtime.timing": "node.common.timing",
+    "router.dispatch": "router.aio.dispatch",
     "router.ring": "router.core.ring",
     "router.routing": "router.core",
     "router.routing.attempts": "router.core.attempts",

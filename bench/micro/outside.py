@@ -14,8 +14,8 @@ from prometheus_client import CollectorRegistry
 from bench.micro.work import BATCH, account, mails, requests
 from mailraft.client import AsyncClient
 from mailraft.cluster.topology import mapfile
+from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.methods import METHODS
-from mailraft.router.dispatch import Dispatcher
 from mailraft.router.service import handlers
 from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import tokens

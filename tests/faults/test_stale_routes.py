@@ -13,7 +13,7 @@ from tests.faults.rows import ROWS
 from mailraft.client import AsyncClient
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.operate.operator import Operator
-from mailraft.router.dispatch import Dispatcher
+from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.v1 import common_pb2, message_service_pb2
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]

@@ -12,9 +12,9 @@ from typing import Any
 
 import grpc
 
+from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.methods import METHODS, Method, batched_method
 from mailraft.router.core.ring import slot_ranges
-from mailraft.router.dispatch import Dispatcher
 from mailraft.v1 import (
     batch_pb2,
     blob_pb2,

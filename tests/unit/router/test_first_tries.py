@@ -9,8 +9,8 @@ import pytest
 from tests.unit.router.fakes import delivery_to, dispatching, fake_cluster, method
 from tests.unit.router.test_hedge import KIND, experienced, read
 
+from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.call import Call
-from mailraft.router.dispatch import Dispatcher
 from mailraft.v1 import common_pb2
 from mailraft.wire import errors
 
@@ -39,7 +39,7 @@ def left_behind(dispatcher: Dispatcher) -> bool:
 
 async def test_what_is_answered_at_once_needs_no_call(monkeypatch: pytest.MonkeyPatch) -> None:
     """And earns its share of retries all the same."""
-    monkeypatch.setattr("mailraft.router.dispatch.Call", None)
+    monkeypatch.setattr("mailraft.router.aio.dispatch.Call", None)
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         budget = dispatcher.nodes.balancer.retries.budget
         while budget.spend():

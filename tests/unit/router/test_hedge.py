@@ -17,6 +17,7 @@ from tests.unit.router.fakes import (
     method,
 )
 
+from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.attempts import Goal, Target
 from mailraft.router.core.call import Ask, Call
 from mailraft.router.core.failures import LostError
@@ -31,7 +32,6 @@ from mailraft.router.core.hedging import (
 from mailraft.router.core.methods import METHODS, Method
 from mailraft.router.core.stand_in import stand_in_map
 from mailraft.router.core.table import Topology
-from mailraft.router.dispatch import Dispatcher
 from mailraft.v1 import common_pb2, mailbox_pb2, message_service_pb2
 from mailraft.wire import errors
 
@@ -290,7 +290,7 @@ async def test_reads_are_spread_over_replicas_and_stay_off_a_full_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """LOCAL reads use all; one that says OVERLOADED is left for as long as it says."""
-    monkeypatch.setattr("mailraft.router.dispatch.SMALL_REQUEST_MAX_BYTES", 0)  # each alone
+    monkeypatch.setattr("mailraft.router.aio.dispatch.SMALL_REQUEST_MAX_BYTES", 0)  # each alone
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         request = read(account, common_pb2.CONSISTENCY_LOCAL)

@@ -14,8 +14,8 @@ from google.protobuf.message import Message
 from tests.unit.router.fakes import INSECURE, delivery_to, dispatching, fake_cluster, method
 
 from mailraft.client import AsyncClient, Receipt, Recipient
+from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.failures import NoAnswerError
-from mailraft.router.dispatch import Dispatcher
 from mailraft.router.lanes import Lane
 from mailraft.router.service import serve
 from mailraft.v1 import (

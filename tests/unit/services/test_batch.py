@@ -27,7 +27,7 @@ from mailraft.node.common.interfaces import META_GROUP, node_of
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import batch, turns
 from mailraft.node.services.base import Call, Service
-from mailraft.router import dispatch
+from mailraft.router.aio import dispatch
 from mailraft.v1 import (
     account_pb2,
     batch_pb2,

@@ -156,7 +156,7 @@ async def test_what_grpc_says_itself_has_no_reason() -> None:
 def test_importing_errors_needs_no_more_than_the_base_install() -> None:
     """No RocksDB, no Raft, no settings library."""
     code = (
-        "import sys, mailraft.wire.errors, mailraft.router.dispatch;"
+        "import sys, mailraft.wire.errors, mailraft.router.aio.dispatch;"
         "heavy = {'rocksdict', 'pysyncobj', 'pydantic', 'grpc_health.v1', 'structlog'};"
         "sys.exit(str(heavy & set(sys.modules)) if heavy & set(sys.modules) else 0)"
     )

@@ -1,0 +1,1 @@
+"""The asyncio driver of the routing core: connection pool, batching and tunnel."""
