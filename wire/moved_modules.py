@@ -51,6 +51,7 @@ MOVED_MODULES = {
     "node.runtime.failpoints": "node.common.failpoints",
     "node.runtime.timing": "node.common.timing",
     "router.dispatch": "router.aio.dispatch",
+    "router.first_tries": "router.aio.first_tries",
     "router.ring": "router.core.ring",
     "router.routing": "router.core",
     "router.routing.attempts": "router.core.attempts",
