@@ -52,6 +52,7 @@ MOVED_MODULES = {
     "node.runtime.timing": "node.common.timing",
     "router.dispatch": "router.aio.dispatch",
     "router.first_tries": "router.aio.first_tries",
+    "router.follow": "router.aio.follow",
     "router.ring": "router.core.ring",
     "router.routing": "router.core",
     "router.routing.attempts": "router.core.attempts",
