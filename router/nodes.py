@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
+from mailraft.router.aio.interrupt import Interrupt
 from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.call import (
     ASK_TIMEOUT_S,
@@ -15,7 +16,6 @@ from mailraft.router.core.call import (
 )
 from mailraft.router.core.methods import METHODS
 from mailraft.router.core.table import Place, RoutingTable, WrongClusterError
-from mailraft.router.interrupt import Interrupt
 from mailraft.router.pool import Metadata, Node, Pool
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors

@@ -53,6 +53,7 @@ MOVED_MODULES = {
     "router.dispatch": "router.aio.dispatch",
     "router.first_tries": "router.aio.first_tries",
     "router.follow": "router.aio.follow",
+    "router.interrupt": "router.aio.interrupt",
     "router.ring": "router.core.ring",
     "router.routing": "router.core",
     "router.routing.attempts": "router.core.attempts",

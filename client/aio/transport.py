@@ -17,8 +17,8 @@ from mailraft.client.settings import CLOSED, Settings
 from mailraft.client.watching import Watching
 from mailraft.router import uploads
 from mailraft.router.aio.dispatch import Dispatcher
+from mailraft.router.aio.interrupt import Interrupt
 from mailraft.router.core.methods import method_of
-from mailraft.router.interrupt import Interrupt
 from mailraft.router.watch import Watches
 from mailraft.v1 import blob_pb2, change_pb2, common_pb2, delivery_pb2
 from mailraft.wire import bodies, errors, feature_levels, tracing
