@@ -20,12 +20,12 @@ from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import Message
 
+from mailraft.router.aio.nodes import Nodes
 from mailraft.router.core.attempts import Goal
 from mailraft.router.core.failures import NoAnswerError
 from mailraft.router.core.goals import patience_of
 from mailraft.router.core.methods import METHODS, Method
 from mailraft.router.core.table import Place
-from mailraft.router.nodes import Nodes
 from mailraft.v1 import batch_pb2, common_pb2, delivery_pb2
 from mailraft.wire import errors, limits, tracing
 

@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 
 from mailraft.router.aio.dispatch import Dispatcher
+from mailraft.router.aio.nodes import Nodes
 from mailraft.router.core.attempts import Goal, Target
 from mailraft.router.core.call import Ask, Call
 from mailraft.router.core.methods import METHODS
@@ -22,7 +23,6 @@ from mailraft.router.core.subscriptions import (
     SILENT_S,
     Subscriptions,
 )
-from mailraft.router.nodes import Nodes
 from mailraft.v1 import change_pb2, error_pb2
 from mailraft.wire import errors, limits
 from mailraft.wire.server import access

@@ -54,6 +54,7 @@ MOVED_MODULES = {
     "router.first_tries": "router.aio.first_tries",
     "router.follow": "router.aio.follow",
     "router.interrupt": "router.aio.interrupt",
+    "router.nodes": "router.aio.nodes",
     "router.ring": "router.core.ring",
     "router.routing": "router.core",
     "router.routing.attempts": "router.core.attempts",

@@ -296,7 +296,7 @@ class Nodes:
     def _fetch_capabilities(
         self, addresses: Iterable[str]
     ) -> cluster_pb2.GetCapabilitiesResponse | None:
-        """As mailraft.router.nodes.fetch_capabilities."""
+        """As mailraft.router.aio.nodes.fetch_capabilities."""
         failed = "no address"
         for address in addresses:
             request = cluster_pb2.GetCapabilitiesRequest()
@@ -314,7 +314,7 @@ class Nodes:
         raise errors.UnavailableError(f"no server answers: {failed}")
 
     def _fetch_map(self, addresses: Iterable[str], known_epoch: int = 0) -> cluster_pb2.ClusterMap:
-        """As mailraft.router.nodes.fetch_map."""
+        """As mailraft.router.aio.nodes.fetch_map."""
         newest: cluster_pb2.ClusterMap | None = None
         failed = "no address"
         for address in addresses:

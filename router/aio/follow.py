@@ -6,8 +6,8 @@ import asyncio
 import random
 from contextlib import suppress
 
+from mailraft.router.aio.nodes import Nodes
 from mailraft.router.core.methods import METHODS
-from mailraft.router.nodes import Nodes
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 

@@ -213,11 +213,11 @@ def test_a_line_says_which_call_it_belongs_to(log_file: Path) -> None:
         request = delivery_pb2.Delivery(request_id=b"\x0a")
         observed._current.set(ServedCall("S/M", request=request, trace_id="ab"))
         logging.getLogger("mailraft.node.replica.shard").debug("of a call")
-        logging.getLogger("mailraft.router.nodes").info("too low")
+        logging.getLogger("mailraft.router.aio.nodes").info("too low")
         structlog.get_logger("mailraft.node.other").debug("structured", shard=3)
 
     asyncio.run(serve())
-    logging.getLogger("mailraft.router.nodes").warning("of none")
+    logging.getLogger("mailraft.router.aio.nodes").warning("of none")
     told = [json.loads(line) for line in log_file.read_text("utf-8").splitlines()]
     assert [line["event"] for line in told] == ["of a call", "structured", "of none"]
     assert (told[0]["method"], told[0]["request_id"], told[0]["trace_id"]) == ("S/M", "0a", "ab")
