@@ -10,11 +10,11 @@ import grpc
 
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.nodes import Nodes
+from mailraft.router.aio.pool import Node
 from mailraft.router.core.call import Ask, Call
 from mailraft.router.core.failures import LostError, commit_unknown
 from mailraft.router.core.goals import upload_goal
 from mailraft.router.core.methods import METHODS
-from mailraft.router.pool import Node
 from mailraft.v1 import blob_pb2
 from mailraft.wire import errors
 

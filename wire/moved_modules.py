@@ -55,6 +55,7 @@ MOVED_MODULES = {
     "router.follow": "router.aio.follow",
     "router.interrupt": "router.aio.interrupt",
     "router.nodes": "router.aio.nodes",
+    "router.pool": "router.aio.pool",
     "router.ring": "router.core.ring",
     "router.routing": "router.core",
     "router.routing.attempts": "router.core.attempts",

@@ -244,7 +244,7 @@ class Nodes:
                 raise errors.FailedPreconditionError(CLOSED)
             found = self._callables.get((address, method.path))
             if found is None:
-                # Streams have a connection of their own, as in mailraft.router.pool.
+                # Streams have a connection of their own, as in mailraft.router.aio.pool.
                 streams = method.kind != "unary_unary"
                 channel = self._channels.get((address, streams))
                 if channel is None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from mailraft.router.aio.interrupt import Interrupt
+from mailraft.router.aio.pool import Metadata, Node, Pool
 from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.call import (
     ASK_TIMEOUT_S,
@@ -16,7 +17,6 @@ from mailraft.router.core.call import (
 )
 from mailraft.router.core.methods import METHODS
 from mailraft.router.core.table import Place, RoutingTable, WrongClusterError
-from mailraft.router.pool import Metadata, Node, Pool
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.metadata import EPOCH_KEY

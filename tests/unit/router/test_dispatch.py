@@ -202,7 +202,9 @@ async def test_closing_ends_the_search_for_a_leader(
         request = create_mailbox(account, uuid.uuid4().bytes)
         asking = asyncio.create_task(dispatcher.unary(method("CreateMailbox"), request, soon(8)))
         await asyncio.sleep(SILENT_S / 2)
-        monkeypatch.setattr("mailraft.router.pool.Node._wait_connected", lambda _: reached.wait())
+        monkeypatch.setattr(
+            "mailraft.router.aio.pool.Node._wait_connected", lambda _: reached.wait()
+        )
         await asyncio.sleep(SILENT_S)
         reached.set()
         for _ in range(turns):
@@ -465,7 +467,7 @@ async def test_an_upload_finds_the_leader_and_takes_its_chunks_along() -> None:
 
 async def test_calls_to_one_node_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Past the bound the caller is told OVERLOADED at once."""
-    monkeypatch.setattr("mailraft.router.pool.CALLS_PER_NODE_MAX", 2)
+    monkeypatch.setattr("mailraft.router.aio.pool.CALLS_PER_NODE_MAX", 2)
     async with fake_cluster(nodes=1) as cluster, dispatching(cluster) as dispatcher:
 
         async def slow(_: Any) -> None:

@@ -5,9 +5,9 @@ import time
 import grpc
 import pytest
 
+from mailraft.router.aio.pool import Node
 from mailraft.router.core.failures import LostError
 from mailraft.router.core.loads import Loads
-from mailraft.router.pool import Node
 
 
 @pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED])

@@ -13,8 +13,8 @@ import pytest
 from tests.unit.router.fakes import INSECURE, method
 
 from mailraft.router import tunnel
+from mailraft.router.aio.pool import Pool
 from mailraft.router.core.failures import LostError, NoAnswerError
-from mailraft.router.pool import Pool
 from mailraft.v1 import error_pb2, tunnel_pb2, tunnel_pb2_grpc
 from mailraft.v1.message_service_pb2 import GetMessageRequest, GetMessageResponse
 from mailraft.wire import errors, limits
