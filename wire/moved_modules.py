@@ -72,6 +72,7 @@ MOVED_MODULES = {
     "router.routing.stand_in": "router.core.stand_in",
     "router.routing.subscriptions": "router.core.subscriptions",
     "router.routing.table": "router.core.table",
+    "router.tunnel": "router.aio.tunnel",
     "wire.access": "wire.server.access",
     "wire.accounts": "wire.server.accounts",
     "wire.admission": "wire.server.callers",

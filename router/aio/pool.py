@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 import grpc
 from google.protobuf.message import Message
 
+from mailraft.router.aio.tunnel import Tunnel
 from mailraft.router.core.failures import UnreachableError
 from mailraft.router.core.loads import Loads
 from mailraft.router.core.methods import Method
-from mailraft.router.tunnel import Tunnel
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, tracing
 

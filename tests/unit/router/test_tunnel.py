@@ -12,7 +12,7 @@ import grpc
 import pytest
 from tests.unit.router.fakes import INSECURE, method
 
-from mailraft.router import tunnel
+from mailraft.router.aio import tunnel
 from mailraft.router.aio.pool import Pool
 from mailraft.router.core.failures import LostError, NoAnswerError
 from mailraft.v1 import error_pb2, tunnel_pb2, tunnel_pb2_grpc
