@@ -18,11 +18,11 @@ from prometheus_client import CollectorRegistry
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.follow import follow
 from mailraft.router.aio.nodes import Refresh
+from mailraft.router.aio.watch import Watches
 from mailraft.router.collector import DispatchCollector
 from mailraft.router.core.methods import METHODS, SERVICES, Method, Route, account_of
 from mailraft.router.health import HEALTH_SERVICE, Health
 from mailraft.router.uploads import upload
-from mailraft.router.watch import Watches
 from mailraft.v1 import blob_pb2, change_pb2, cluster_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, metadata

@@ -73,6 +73,7 @@ MOVED_MODULES = {
     "router.routing.subscriptions": "router.core.subscriptions",
     "router.routing.table": "router.core.table",
     "router.tunnel": "router.aio.tunnel",
+    "router.watch": "router.aio.watch",
     "wire.access": "wire.server.access",
     "wire.accounts": "wire.server.accounts",
     "wire.admission": "wire.server.callers",

@@ -18,8 +18,8 @@ from mailraft.client.watching import Watching
 from mailraft.router import uploads
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.interrupt import Interrupt
+from mailraft.router.aio.watch import Watches
 from mailraft.router.core.methods import method_of
-from mailraft.router.watch import Watches
 from mailraft.v1 import blob_pb2, change_pb2, common_pb2, delivery_pb2
 from mailraft.wire import bodies, errors, feature_levels, tracing
 from mailraft.wire.greeting import WrongServerError, greet_all

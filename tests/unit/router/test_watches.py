@@ -10,9 +10,9 @@ import pytest
 from tests.unit.router.fakes import FakeCluster, delivery_to, dispatching, fake_cluster
 
 from mailraft.client import Client
-from mailraft.router import watch
+from mailraft.router.aio import watch
+from mailraft.router.aio.watch import Watches
 from mailraft.router.core.subscriptions import Subscriptions
-from mailraft.router.watch import Watches
 from mailraft.v1 import change_pb2, error_pb2
 from mailraft.wire import credentials
 
