@@ -10,7 +10,7 @@ from __future__ import annotations
 from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.client.aio.client import AsyncClient
-from mailraft.router.collector import DispatchCollector
+from mailraft.router.aio.collector import DispatchCollector
 
 
 def register(client: AsyncClient, registry: CollectorRegistry = REGISTRY) -> None:

@@ -15,11 +15,11 @@ from google.protobuf.message import Message
 from grpc_reflection.v1alpha import reflection
 from prometheus_client import CollectorRegistry
 
+from mailraft.router.aio.collector import DispatchCollector
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.follow import follow
 from mailraft.router.aio.nodes import Refresh
 from mailraft.router.aio.watch import Watches
-from mailraft.router.collector import DispatchCollector
 from mailraft.router.core.methods import METHODS, SERVICES, Method, Route, account_of
 from mailraft.router.health import HEALTH_SERVICE, Health
 from mailraft.router.uploads import upload

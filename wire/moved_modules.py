@@ -50,6 +50,7 @@ MOVED_MODULES = {
     "node.operating.throttle": "node.common.throttle",
     "node.runtime.failpoints": "node.common.failpoints",
     "node.runtime.timing": "node.common.timing",
+    "router.collector": "router.aio.collector",
     "router.dispatch": "router.aio.dispatch",
     "router.first_tries": "router.aio.first_tries",
     "router.follow": "router.aio.follow",
