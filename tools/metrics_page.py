@@ -13,10 +13,10 @@ from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.repair.repairs import RepairFigures
 from mailraft.node.repair.scrub import ScrubState
 from mailraft.node.runtime.snapshot_sender import SnapshotMetrics
+from mailraft.router.aio.batching import LaneCounts
 from mailraft.router.aio.collector import DispatchCollector
 from mailraft.router.core.hedging import Hedging
 from mailraft.router.core.retries import Retries
-from mailraft.router.lanes import LaneCounts
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 
 PAGE = """\

@@ -55,6 +55,7 @@ MOVED_MODULES = {
     "router.first_tries": "router.aio.first_tries",
     "router.follow": "router.aio.follow",
     "router.interrupt": "router.aio.interrupt",
+    "router.lanes": "router.aio.batching",
     "router.nodes": "router.aio.nodes",
     "router.pool": "router.aio.pool",
     "router.ring": "router.core.ring",

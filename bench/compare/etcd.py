@@ -24,7 +24,7 @@ from bench.compare.daemon import Daemon, ready
 from bench.compare.interface import BATCH, MAILBOXES, PAGE, Address
 from bench.harness import Work, run_units
 from mailraft.cluster.local.ports import choose as choose_ports
-from mailraft.router.lanes import Lane
+from mailraft.router.aio.batching import Lane
 
 MEMBERS = 3
 REQUEST_BYTES_MAX = 4 * 1024 * 1024

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from mailraft.router.aio.batching import LaneCounts
 from mailraft.router.aio.dispatch import Dispatcher
-from mailraft.router.lanes import LaneCounts
 
 
 class DispatchCollector(Collector):

@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from mailraft.router import own_map
+from mailraft.router.aio.batching import UNITS_OF_ONE, Lanes, Small, kind_of, units_of
 from mailraft.router.aio.first_tries import Begun, FirstTries
 from mailraft.router.aio.interrupt import Interrupt
 from mailraft.router.aio.nodes import Nodes, Refresh, fetch_capabilities, fetch_map
@@ -45,7 +46,6 @@ from mailraft.router.core.methods import (
 from mailraft.router.core.recipients import Part, split
 from mailraft.router.core.stand_in import stand_in_map
 from mailraft.router.core.table import RoutingTable
-from mailraft.router.lanes import UNITS_OF_ONE, Lanes, Small, kind_of, units_of
 from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, limits, tracing

@@ -13,11 +13,11 @@ from collections import defaultdict
 from collections.abc import Hashable
 from typing import Any, NamedTuple
 
+from mailraft.router.aio.batching import Kind, Lane, Lanes, Waiting
 from mailraft.router.core.attempts import Goal, try_timeout_s
 from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.call import Ask, patience_s
 from mailraft.router.core.recipients import settles_one
-from mailraft.router.lanes import Kind, Lane, Lanes, Waiting
 from mailraft.wire import errors, tracing
 
 

@@ -14,9 +14,9 @@ from google.protobuf.message import Message
 from tests.unit.router.fakes import INSECURE, delivery_to, dispatching, fake_cluster, method
 
 from mailraft.client import AsyncClient, Receipt, Recipient
+from mailraft.router.aio.batching import Lane
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.failures import NoAnswerError
-from mailraft.router.lanes import Lane
 from mailraft.router.service import serve
 from mailraft.v1 import (
     batch_pb2,
@@ -127,7 +127,7 @@ async def test_a_batch_is_bounded_in_bytes_and_in_number() -> None:
 
 async def test_the_queue_of_a_lane_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Past it: OVERLOADED, and nothing that waits is lost."""
-    monkeypatch.setattr("mailraft.router.lanes.WAITING_ITEMS_MAX", 10)
+    monkeypatch.setattr("mailraft.router.aio.batching.WAITING_ITEMS_MAX", 10)
 
     async def send(items: Sequence[int], _: float) -> Sequence[int]:
         return items
