@@ -57,6 +57,7 @@ MOVED_MODULES = {
     "router.interrupt": "router.aio.interrupt",
     "router.lanes": "router.aio.batching",
     "router.nodes": "router.aio.nodes",
+    "router.own_map": "router.core.own_map",
     "router.pool": "router.aio.pool",
     "router.ring": "router.core.ring",
     "router.routing": "router.core",

@@ -19,12 +19,12 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-from mailraft.router import own_map
 from mailraft.router.aio.batching import UNITS_OF_ONE, Lanes, Small, kind_of, units_of
 from mailraft.router.aio.first_tries import Begun, FirstTries
 from mailraft.router.aio.interrupt import Interrupt
 from mailraft.router.aio.nodes import Nodes, Refresh, fetch_capabilities, fetch_map
 from mailraft.router.aio.pool import Pool
+from mailraft.router.core import own_map
 from mailraft.router.core.attempts import Goal, Target
 from mailraft.router.core.call import Ask, Call, FetchMap, Wait
 from mailraft.router.core.failures import LostError, NoAnswerError, commit_unknown
