@@ -8,6 +8,7 @@ MOVED_MODULES = {
     "client.async_client": "client.aio.client",
     "client.async_mutations": "client.aio.mutations",
     "client.async_transport": "client.aio.transport",
+    "client.sync.nodes": "router.blocking.nodes",
     "client.sync_base": "client.sync.base",
     "client.sync_bodies": "client.sync.bodies",
     "client.sync_changes": "client.sync.changes",

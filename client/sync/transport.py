@@ -15,9 +15,9 @@ import grpc
 
 from mailraft.client.content import Upload
 from mailraft.client.settings import Settings
-from mailraft.client.sync.nodes import Nodes
 from mailraft.client.sync.watch import Watches
 from mailraft.client.watching import Watching
+from mailraft.router.blocking.nodes import Nodes
 from mailraft.router.core.attempts import Goal, Target
 from mailraft.router.core.call import Ask, Call
 from mailraft.router.core.goals import (

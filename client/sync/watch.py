@@ -14,8 +14,8 @@ from typing import Any
 
 import grpc
 
-from mailraft.client.sync.nodes import Nodes
 from mailraft.client.watching import Watching
+from mailraft.router.blocking.nodes import Nodes
 from mailraft.router.core.attempts import Goal, Target
 from mailraft.router.core.call import Ask, Call
 from mailraft.router.core.methods import METHODS

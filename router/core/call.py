@@ -1,7 +1,7 @@
 """One request on its way to the node that answers it: what to do next.
 
 A Call does no I/O. A driver does what it says and reports the outcome. There are two: for asyncio
-(mailraft.router.aio.dispatch), and for threads and greenlets (mailraft.client.sync.nodes).
+(mailraft.router.aio.dispatch), and for threads and greenlets (mailraft.router.blocking.nodes).
 
     call = Call(balancer, goal, end_s)
     while True:

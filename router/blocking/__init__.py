@@ -1,0 +1,1 @@
+"""The blocking driver of the routing core, for threads and gevent."""
