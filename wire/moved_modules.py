@@ -76,6 +76,7 @@ MOVED_MODULES = {
     "router.routing.stand_in": "router.core.stand_in",
     "router.routing.subscriptions": "router.core.subscriptions",
     "router.routing.table": "router.core.table",
+    "router.service": "router.server.service",
     "router.tunnel": "router.aio.tunnel",
     "router.watch": "router.aio.watch",
     "wire.access": "wire.server.access",

@@ -16,7 +16,7 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.topology import mapfile
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.methods import METHODS
-from mailraft.router.service import handlers
+from mailraft.router.server.service import handlers
 from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import tokens
 from mailraft.wire.credentials import SERVER_OPTIONS, Insecure, add_port, open_channel

@@ -34,7 +34,7 @@ from mailraft.wire.server.access import Role
 from mailraft.wire.server.callers import CallerLimits
 
 if TYPE_CHECKING:
-    from mailraft.router.service import RouterServer
+    from mailraft.router.server.service import RouterServer
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 # Beyond the grace of its calls, for what a process does at its end (the last flush).
@@ -199,7 +199,7 @@ class _Router:
     async def start(self) -> str:
         from prometheus_client import REGISTRY
 
-        from mailraft.router import service
+        from mailraft.router.server import service
 
         address = self._settings.listen_address
         self._running = await service.serve(

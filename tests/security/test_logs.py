@@ -17,7 +17,7 @@ from mailraft.cluster.local import ports
 from mailraft.cluster.process import logs
 from mailraft.cluster.process.log_level import LogLevel
 from mailraft.node.services.reading import blobs
-from mailraft.router import service
+from mailraft.router.server import service
 from mailraft.v1 import search_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure

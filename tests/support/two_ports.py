@@ -24,7 +24,7 @@ from mailraft.cluster.control.member import Member
 from mailraft.cluster.topology import mapfile
 from mailraft.cluster.topology.maps import ClusterMaps
 from mailraft.node.server import NodeOptions
-from mailraft.router import service
+from mailraft.router.server import service
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import CONNECTIONS_MAX, Credentials
 from mailraft.wire.server.callers import CallerLimits

@@ -31,7 +31,7 @@ ARMED, UNPICKLED = "armed-", "unpickled-"
 WARM = (
     "mailraft.cluster.process.compose",
     "mailraft.node.server",
-    "mailraft.router.service",
+    "mailraft.router.server.service",
     "uvloop",
 )
 

@@ -12,7 +12,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from mailraft.node import server as node_server
-from mailraft.router import service
+from mailraft.router.server import service
 from mailraft.wire.credentials import Insecure
 from three_nodes import SHARD, Nodes, until
 

@@ -17,7 +17,7 @@ import dashboard
 import metrics_page
 from mailraft.client import AsyncClient, Consistency, errors, metrics
 from mailraft.cluster.operate.metrics import Between, Scrape, parse
-from mailraft.router import service
+from mailraft.router.server import service
 from mailraft.wire.credentials import Insecure
 from three_nodes import Nodes, all_up, until
 

@@ -17,7 +17,7 @@ from mailraft.client import AsyncClient, Receipt, Recipient
 from mailraft.router.aio.batching import Lane
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.failures import NoAnswerError
-from mailraft.router.service import serve
+from mailraft.router.server.service import serve
 from mailraft.v1 import (
     batch_pb2,
     common_pb2,

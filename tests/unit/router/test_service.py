@@ -16,7 +16,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from tests.unit.router.fakes import INSECURE, FakeCluster, delivery_to, fake_cluster, method
 
 from mailraft.router.core.methods import SERVICES
-from mailraft.router.service import RouterServer, serve
+from mailraft.router.server.service import RouterServer, serve
 from mailraft.v1 import (
     account_pb2,
     admin_pb2,

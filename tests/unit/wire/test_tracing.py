@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, ParentBased,
 from opentelemetry.trace import SpanKind, StatusCode
 
 from mailraft.client import AsyncClient
-from mailraft.router import service
+from mailraft.router.server import service
 from mailraft.wire import errors, tracing
 from mailraft.wire.credentials import Insecure
 from three_nodes import Nodes, all_up, until

@@ -1,0 +1,1 @@
+"""The router process, which forwards every service of the API to the nodes."""
