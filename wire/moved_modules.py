@@ -55,6 +55,7 @@ MOVED_MODULES = {
     "router.dispatch": "router.aio.dispatch",
     "router.first_tries": "router.aio.first_tries",
     "router.follow": "router.aio.follow",
+    "router.health": "router.server.health",
     "router.interrupt": "router.aio.interrupt",
     "router.lanes": "router.aio.batching",
     "router.nodes": "router.aio.nodes",
