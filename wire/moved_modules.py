@@ -79,6 +79,7 @@ MOVED_MODULES = {
     "router.routing.table": "router.core.table",
     "router.service": "router.server.service",
     "router.tunnel": "router.aio.tunnel",
+    "router.uploads": "router.aio.uploads",
     "router.watch": "router.aio.watch",
     "wire.access": "wire.server.access",
     "wire.accounts": "wire.server.accounts",

@@ -15,7 +15,7 @@ from typing import Any
 from mailraft.client.content import Upload
 from mailraft.client.settings import CLOSED, Settings
 from mailraft.client.watching import Watching
-from mailraft.router import uploads
+from mailraft.router.aio import uploads
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.interrupt import Interrupt
 from mailraft.router.aio.watch import Watches

@@ -19,10 +19,10 @@ from mailraft.router.aio.collector import DispatchCollector
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.follow import follow
 from mailraft.router.aio.nodes import Refresh
+from mailraft.router.aio.uploads import upload
 from mailraft.router.aio.watch import Watches
 from mailraft.router.core.methods import METHODS, SERVICES, Method, Route, account_of
 from mailraft.router.server.health import HEALTH_SERVICE, Health
-from mailraft.router.uploads import upload
 from mailraft.v1 import blob_pb2, change_pb2, cluster_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, metadata

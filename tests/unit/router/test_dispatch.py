@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from tests.unit.router.fakes import delivery_to, dispatching, fake_cluster, method
 
+from mailraft.router.aio.uploads import upload
 from mailraft.router.core.attempts import LONG_TRY_TIMEOUT_S
 from mailraft.router.core.call import SILENT_S
 from mailraft.router.core.retries import TRY_TIMEOUT_S
-from mailraft.router.uploads import upload
 from mailraft.v1 import (
     blob_pb2,
     cluster_pb2,
