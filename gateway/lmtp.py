@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.addresses import Addresses, LeadsElsewhereError, Place
+from mailraft.gateway.common.addresses import Addresses, LeadsElsewhereError, Place
 from mailraft.gateway.lmtp_delivery import deliver
 from mailraft.gateway.lmtp_envelope import parse_path, trace_fields
 from mailraft.gateway.metrics import GatewayMetrics

@@ -11,7 +11,7 @@ from typing import Final, Literal, NamedTuple
 
 from mailraft.client import AsyncClient, Consistency, incarnation_of
 from mailraft.gateway.address_syntax import fold
-from mailraft.gateway.addresses import Addresses
+from mailraft.gateway.common.addresses import Addresses
 from mailraft.wire import errors, limits
 
 # After this many wrong passwords from one address or for one account, further passwords are not

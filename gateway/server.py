@@ -15,7 +15,7 @@ from typing import Any, Final
 from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.addresses import Addresses
+from mailraft.gateway.common.addresses import Addresses
 from mailraft.gateway.imap.server import ImapServer
 from mailraft.gateway.imap.settings import (
     CACHE_BYTES,

@@ -34,6 +34,7 @@ MOVED_MODULES = {
     "cluster.runfile": "cluster.local.runfile",
     "cluster.settings": "cluster.process.settings",
     "cluster.versions": "cluster.operate.versions",
+    "gateway.addresses": "gateway.common.addresses",
     "node.interfaces": "node.common.interfaces",
     "node.mailstore.upkeep": "node.mailstore.maintenance",
     "node.mailstore.upkeep.chores": "node.mailstore.maintenance.chores",

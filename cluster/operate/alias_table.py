@@ -13,7 +13,7 @@ from mailraft.gateway.address_syntax import (
     fold,
     is_valid_domain,
 )
-from mailraft.gateway.addresses import Addresses, AliasLoopError
+from mailraft.gateway.common.addresses import Addresses, AliasLoopError
 from mailraft.gateway.directory import FORWARD_ATTRIBUTE, Entry, forwarding_targets
 from mailraft.gateway.postfix.maps import REPLY_MAX_BYTES
 from mailraft.wire import errors, limits

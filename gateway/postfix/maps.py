@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Final
 
 from mailraft.gateway.address_syntax import has_control_characters, sasl_username
-from mailraft.gateway.addresses import Addresses, AliasLoopError
+from mailraft.gateway.common.addresses import Addresses, AliasLoopError
 from mailraft.gateway.stream import ClosedError, Stream
 from mailraft.wire.errors import MailraftError
 

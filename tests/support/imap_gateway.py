@@ -12,7 +12,7 @@ from doors import open_door
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.cluster.topology import mapfile
 from mailraft.cluster.topology.maps import ClusterMaps
-from mailraft.gateway.addresses import Addresses
+from mailraft.gateway.common.addresses import Addresses
 from mailraft.gateway.imap import ImapServer, ImapSettings
 from mailraft.gateway.logins import Login, LoginFailedError, Logins
 from mailraft.node.server import NodeOptions, NodeServer

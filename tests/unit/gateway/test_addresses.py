@@ -12,7 +12,7 @@ from mailraft.client import AsyncClient, errors
 from mailraft.cluster.operate import alias_table
 from mailraft.gateway import name_index
 from mailraft.gateway.address_syntax import Address, fold
-from mailraft.gateway.addresses import Addresses, AliasLoopError, LeadsElsewhereError
+from mailraft.gateway.common.addresses import Addresses, AliasLoopError, LeadsElsewhereError
 from mailraft.gateway.postfix.maps import Maps
 
 DOMAINS = ["example.org", "example.net", "bücher.example"]

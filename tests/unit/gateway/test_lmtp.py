@@ -12,7 +12,7 @@ import pytest
 from doors import open_door
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway import lmtp
-from mailraft.gateway.addresses import Addresses
+from mailraft.gateway.common.addresses import Addresses
 from mailraft.gateway.lmtp import Lmtp
 
 MAIL = b"Subject: hello\r\n\r\n.a dot\r\n..and two\r\n"

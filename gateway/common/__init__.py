@@ -1,0 +1,1 @@
+"""Code that the protocol servers of a gateway share."""
