@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable
 from typing import Final, Literal, NamedTuple
 
 from mailraft.client import AsyncClient, Consistency, incarnation_of
-from mailraft.gateway.address_syntax import fold
+from mailraft.gateway.common.address_syntax import fold
 from mailraft.gateway.common.addresses import Addresses
 from mailraft.wire import errors, limits
 

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
 from mailraft.client import AsyncClient, Consistency
-from mailraft.gateway.address_syntax import fold
+from mailraft.gateway.common.address_syntax import fold
 from mailraft.gateway.pacing import Pacer
 from mailraft.wire import errors, limits
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.errors import ClusterError, ExitCode
-from mailraft.gateway.address_syntax import (
+from mailraft.gateway.common.address_syntax import (
     RECIPIENT_DELIMITER,
     Address,
     ascii_domain,

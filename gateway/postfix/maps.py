@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from mailraft.gateway.address_syntax import has_control_characters, sasl_username
+from mailraft.gateway.common.address_syntax import has_control_characters, sasl_username
 from mailraft.gateway.common.addresses import Addresses, AliasLoopError
 from mailraft.gateway.stream import ClosedError, Stream
 from mailraft.wire.errors import MailraftError

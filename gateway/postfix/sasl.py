@@ -15,7 +15,7 @@ from base64 import b64decode, b64encode
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from mailraft.gateway.address_syntax import sasl_username
+from mailraft.gateway.common.address_syntax import sasl_username
 from mailraft.gateway.logins import LoginFailedError, Logins, LoginThrottledError
 from mailraft.gateway.stream import ClosedError, Stream, TooLongError
 from mailraft.wire import limits
