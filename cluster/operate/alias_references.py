@@ -12,7 +12,12 @@ from typing import NamedTuple, Self
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.common.address_syntax import RECIPIENT_DELIMITER, Address, ascii_domain, fold
-from mailraft.gateway.directory import FORWARD_ATTRIBUTE, Directory, Entry, forwarding_targets
+from mailraft.gateway.common.directory import (
+    FORWARD_ATTRIBUTE,
+    Directory,
+    Entry,
+    forwarding_targets,
+)
 from mailraft.gateway.name_index import NameIndex
 from mailraft.wire import errors, limits
 

@@ -14,7 +14,7 @@ from mailraft.gateway.common.address_syntax import (
     is_valid_domain,
 )
 from mailraft.gateway.common.addresses import Addresses, AliasLoopError
-from mailraft.gateway.directory import FORWARD_ATTRIBUTE, Entry, forwarding_targets
+from mailraft.gateway.common.directory import FORWARD_ATTRIBUTE, Entry, forwarding_targets
 from mailraft.gateway.postfix.maps import REPLY_MAX_BYTES
 from mailraft.wire import errors, limits
 
