@@ -18,7 +18,7 @@ from mailraft.gateway.common.directory import (
     Entry,
     forwarding_targets,
 )
-from mailraft.gateway.name_index import NameIndex
+from mailraft.gateway.common.name_index import NameIndex
 from mailraft.wire import errors, limits
 
 

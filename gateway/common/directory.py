@@ -13,7 +13,7 @@ from mailraft.gateway.common.address_syntax import (
     fold,
     has_control_characters,
 )
-from mailraft.gateway.name_index import NameIndex
+from mailraft.gateway.common.name_index import NameIndex
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits
 
