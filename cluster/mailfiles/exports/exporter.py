@@ -80,7 +80,7 @@ class Exporter:
         return self._report
 
     async def _run(self) -> None:
-        from mailraft.gateway.keywords import KeywordSpellings
+        from mailraft.gateway.common.keywords import KeywordSpellings
 
         account = await self._client.get_account(self._account)
         only = ""

@@ -14,7 +14,7 @@ from mailraft.client.ids import request_ids
 from mailraft.cluster.mailfiles.imports.account import Account, uid_in
 from mailraft.cluster.mailfiles.imports.mailboxes import Mailboxes, Place
 from mailraft.cluster.mailfiles.imports.state import Done
-from mailraft.gateway.keywords import KeywordSpellings
+from mailraft.gateway.common.keywords import KeywordSpellings
 from mailraft.wire import errors
 from mailraft.wire.limits import TARGETS_PER_MESSAGE_MAX
 

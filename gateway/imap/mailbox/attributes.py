@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
-from mailraft.gateway import keywords
+from mailraft.gateway.common import keywords
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox import names
 from mailraft.gateway.imap.once import once

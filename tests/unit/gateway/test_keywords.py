@@ -10,7 +10,7 @@ from tests.unit.services.test_node import ALICE
 from mailraft.client import AsyncClient
 from mailraft.cluster.mailfiles.exports.exporter import Exporter, open_target
 from mailraft.cluster.mailfiles.files import Format
-from mailraft.gateway.keywords import ATTRIBUTE_PREFIX, ATTRIBUTES_MAX, KeywordSpellings
+from mailraft.gateway.common.keywords import ATTRIBUTE_PREFIX, ATTRIBUTES_MAX, KeywordSpellings
 
 
 @pytest.fixture
