@@ -6,7 +6,7 @@ import binascii
 import re
 import unicodedata
 
-from mailraft.gateway.special_use import INBOX, role_of
+from mailraft.gateway.common.special_use import INBOX, role_of
 
 __all__ = ["INBOX", "decoded", "encoded", "readable", "role_of"]
 

@@ -7,7 +7,7 @@ import unicodedata
 
 from mailraft.client import MailboxRole
 from mailraft.client.paths import LEVELS_MAX, SEPARATOR
-from mailraft.gateway import special_use
+from mailraft.gateway.common import special_use
 from mailraft.gateway.imap.errors import NoError
 
 LEVEL_MAX_BYTES = 255
