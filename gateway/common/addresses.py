@@ -15,7 +15,7 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.common.address_syntax import RECIPIENT_DELIMITER, Address, ascii_domain, fold
 from mailraft.gateway.common.directory import Directory, Entry
 from mailraft.gateway.common.name_index import NameIndex
-from mailraft.gateway.pacing import Pacer
+from mailraft.gateway.common.pacing import Pacer
 from mailraft.wire import errors, limits
 
 DEPTH_MAX: Final = 10

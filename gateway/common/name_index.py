@@ -16,7 +16,7 @@ from typing import Final
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.common.address_syntax import fold
-from mailraft.gateway.pacing import Pacer
+from mailraft.gateway.common.pacing import Pacer
 from mailraft.wire import errors, limits
 
 log = logging.getLogger(__name__)

@@ -8,13 +8,13 @@ from typing import Protocol
 
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.gateway.common.keywords import KeywordSpellings
+from mailraft.gateway.common.pacing import Pacer, paced
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar.output import Output
 from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.mailbox.recent import Recent
 from mailraft.gateway.imap.mailbox.selected import KEYWORDS_MAX, Selected
 from mailraft.gateway.imap.search.updates import Updates
-from mailraft.gateway.pacing import Pacer, paced
 from mailraft.v1 import change_pb2
 
 

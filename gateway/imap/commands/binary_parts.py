@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
-from mailraft.gateway.pacing import Pacer
+from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.spool import Extent, Spool, SpooledMessage
 
 # Parts beyond these limits are stored as they were sent.

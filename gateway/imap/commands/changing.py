@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mailraft.client import Consistency
+from mailraft.gateway.common.pacing import paced
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.search import Key
 from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.once import once
 from mailraft.gateway.imap.search.matching import matching
-from mailraft.gateway.pacing import paced
 from mailraft.v1 import change_pb2, common_pb2, message_service_pb2
 from mailraft.wire import limits
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mailraft.client.paths import SEPARATOR
+from mailraft.gateway.common.pacing import paced
 from mailraft.gateway.imap.commands.mailboxes import send_status
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
@@ -12,7 +13,6 @@ from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import folders, names
 from mailraft.gateway.imap.mailbox.folders import INBOX, Folders
 from mailraft.gateway.imap.mailbox.patterns import Patterns
-from mailraft.gateway.pacing import paced
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler

@@ -6,12 +6,12 @@ from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from mailraft.client.paths import SEPARATOR
+from mailraft.gateway.common.pacing import paced
 from mailraft.gateway.imap.commands.fetching import send_messages
 from mailraft.gateway.imap.commands.mailboxes import send_status
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import folders, uids
-from mailraft.gateway.pacing import paced
 from mailraft.v1 import mailbox_pb2
 
 if TYPE_CHECKING:

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from mailraft.client import MailraftError, errors
 from mailraft.client.paths import SEPARATOR
+from mailraft.gateway.common.pacing import Pacer, paced
 from mailraft.gateway.imap.commands.changing import expunge_deleted
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import folders, opening, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
-from mailraft.gateway.pacing import Pacer, paced
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler

@@ -7,9 +7,9 @@ import re
 import zlib
 from collections.abc import Awaitable, Callable
 
+from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.imap.errors import BadError, ByeError, ImapError, NoError
 from mailraft.gateway.imap.grammar.scanner import TAG, Piece
-from mailraft.gateway.pacing import Pacer
 from mailraft.gateway.spool import Spool, SpoolFullError
 from mailraft.wire import limits
 

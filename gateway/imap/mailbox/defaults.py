@@ -7,10 +7,10 @@ import logging
 from contextlib import suppress
 
 from mailraft.client import AsyncClient, MailboxRole, MailraftError, errors
+from mailraft.gateway.common.pacing import paced
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox import attributes, folders, names
 from mailraft.gateway.imap.once import once
-from mailraft.gateway.pacing import paced
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import limits
 

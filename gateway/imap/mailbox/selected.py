@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from mailraft.client import AsyncClient, Consistency, MessageView, errors
+from mailraft.gateway.common.pacing import paced
 from mailraft.gateway.imap.errors import ACCOUNT_DELETED, BadError, ByeError
 from mailraft.gateway.imap.grammar.scanner import STAR, Numbers
 from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.mailbox.indexes import Index
 from mailraft.gateway.imap.mailbox.recent import Key
-from mailraft.gateway.pacing import paced
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import limits
 

@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import TypeVar
 
 from mailraft.client import AsyncClient, errors
+from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.imap.grammar.fetch import Section
 from mailraft.gateway.imap.message.header_fields import normalize_names, select_fields
 from mailraft.gateway.imap.message.line_ends import Layout, with_crlf
-from mailraft.gateway.pacing import Pacer
 from mailraft.v1 import blob_pb2, message_pb2
 
 T = TypeVar("T")

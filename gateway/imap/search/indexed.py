@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from mailraft.client import AsyncClient
+from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.imap.grammar.search import Key, walk
 from mailraft.gateway.imap.mailbox import flags, tables, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
 from mailraft.gateway.imap.message.values import ABSENT, CUT, SEARCHED
-from mailraft.gateway.pacing import Pacer
 from mailraft.wire import folding
 
 MESSAGES_MAX = 100_000  # The index may not hold the values of more, and the store is faster then.

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from mailraft.client import AsyncClient, MessageView
+from mailraft.gateway.common.pacing import Pacer, paced
 from mailraft.gateway.imap.grammar.search import Key, walk
 from mailraft.gateway.imap.mailbox import tables, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
 from mailraft.gateway.imap.search import filters, indexed
 from mailraft.gateway.imap.search.filters import Query
-from mailraft.gateway.pacing import Pacer, paced
 from mailraft.v1.search_pb2 import FilterList, MessageFilter, TimeRange
 from mailraft.wire import dates
 

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Iterable
 from itertools import islice
 from typing import Final, TypeVar
 
+from mailraft.gateway.common.pacing import paced
 from mailraft.gateway.imap.grammar.commands import Search
 from mailraft.gateway.imap.mailbox import uids
-from mailraft.gateway.pacing import paced
 
 T = TypeVar("T")
 _BATCH_SIZE: Final = 1_000

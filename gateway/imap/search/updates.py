@@ -6,6 +6,7 @@ import time
 from dataclasses import dataclass, replace
 
 from mailraft.client import AsyncClient, MailraftError
+from mailraft.gateway.common.pacing import paced
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar.output import Output
 from mailraft.gateway.imap.grammar.scanner import Numbers
@@ -13,7 +14,6 @@ from mailraft.gateway.imap.grammar.search import Key, replace_leaves, walk
 from mailraft.gateway.imap.mailbox import uids
 from mailraft.gateway.imap.mailbox.selected import News, Selected
 from mailraft.gateway.imap.search.matching import matching
-from mailraft.gateway.pacing import paced
 
 SEARCHES_MAX = 10  # This is per connection. Each search calls the store after each change.
 RANGES_MAX = 100_000  # This bounds the sets of UIDs that the key of one search retains.

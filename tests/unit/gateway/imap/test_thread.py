@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Callable, Iterable
 import pytest
 
 from imap_talk import Talk
+from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.imap.search import threads
 from mailraft.gateway.imap.search.forest import Forest
-from mailraft.gateway.pacing import Pacer
 from mailraft.v1.message_pb2 import Message
 
 
