@@ -21,7 +21,7 @@ from mailraft.client import AsyncClient, Consistency, MailboxRole, Recipient, pa
 from mailraft.client.ids import following_id, id_of_digest
 from mailraft.gateway.common.addresses import Place
 from mailraft.gateway.common.special_use import role_of
-from mailraft.gateway.spool import Extent, SpoolBudget, SpooledMessage
+from mailraft.gateway.common.spool import Extent, SpoolBudget, SpooledMessage
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import errors, limits
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from mailraft.gateway.common.pacing import Pacer
-from mailraft.gateway.spool import Extent, Spool, SpooledMessage
+from mailraft.gateway.common.spool import Extent, Spool, SpooledMessage
 
 # Parts beyond these limits are stored as they were sent.
 DEPTH_MAX: Final = 20

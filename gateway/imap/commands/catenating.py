@@ -10,13 +10,13 @@ from urllib.parse import unquote
 
 from mailraft.client import Consistency, errors
 from mailraft.gateway.common.pacing import paced
+from mailraft.gateway.common.spool import Spool, SpooledMessage
 from mailraft.gateway.imap.errors import ImapError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import Section, section_of
 from mailraft.gateway.imap.grammar.scanner import Piece, Scanner, normalize_inbox
 from mailraft.gateway.imap.mailbox import folders
 from mailraft.gateway.imap.message.content import Content, chosen_fields
-from mailraft.gateway.spool import Spool, SpooledMessage
 from mailraft.v1 import common_pb2, mailbox_pb2
 
 if TYPE_CHECKING:

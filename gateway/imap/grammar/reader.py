@@ -8,9 +8,9 @@ import zlib
 from collections.abc import Awaitable, Callable
 
 from mailraft.gateway.common.pacing import Pacer
+from mailraft.gateway.common.spool import Spool, SpoolFullError
 from mailraft.gateway.imap.errors import BadError, ByeError, ImapError, NoError
 from mailraft.gateway.imap.grammar.scanner import TAG, Piece
-from mailraft.gateway.spool import Spool, SpoolFullError
 from mailraft.wire import limits
 
 # A refused command is read to its end so that the connection survives. Beyond this size that is

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from datetime import date, datetime, timedelta, timezone
 from typing import TypeVar
 
+from mailraft.gateway.common.spool import Extent
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import utf7
-from mailraft.gateway.spool import Extent
 
 T = TypeVar("T")
 Piece = bytes | Extent

@@ -13,8 +13,8 @@ import pytest
 from doors import open_door
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors, id_of_mail
 from mailraft.gateway.common.addresses import Addresses
+from mailraft.gateway.common.spool import MIB, SpoolBudget
 from mailraft.gateway.lmtp import Lmtp
-from mailraft.gateway.spool import MIB, SpoolBudget
 from mailraft.gateway.stream import Stream
 
 TEXT = b"Subject: hello\r\n\r\ntext\r\n"

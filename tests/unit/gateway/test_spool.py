@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mailraft.gateway.spool import MIB, SpoolBudget, SpooledMessage, SpoolFullError
+from mailraft.gateway.common.spool import MIB, SpoolBudget, SpooledMessage, SpoolFullError
 
 
 async def test_memory_stays_within_the_budget_and_data_intact() -> None:
