@@ -17,6 +17,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 from mailraft.client import AsyncClient
 from mailraft.gateway.common.addresses import Addresses
 from mailraft.gateway.common.spool import SpoolBudget
+from mailraft.gateway.common.stream import hang_up
 from mailraft.gateway.imap.server import ImapServer
 from mailraft.gateway.imap.settings import (
     CACHE_BYTES,
@@ -30,7 +31,6 @@ from mailraft.gateway.metrics import GatewayMetrics
 from mailraft.gateway.postfix.maps import Maps
 from mailraft.gateway.postfix.sasl import Sasl
 from mailraft.gateway.readiness import Readiness
-from mailraft.gateway.stream import hang_up
 from mailraft.gateway.tls import ServerTls
 
 log = logging.getLogger(__name__)

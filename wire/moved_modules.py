@@ -35,6 +35,7 @@ MOVED_MODULES = {
     "cluster.settings": "cluster.process.settings",
     "cluster.versions": "cluster.operate.versions",
     "gateway.addresses": "gateway.common.addresses",
+    "gateway.stream": "gateway.common.stream",
     "node.interfaces": "node.common.interfaces",
     "node.mailstore.upkeep": "node.mailstore.maintenance",
     "node.mailstore.upkeep.chores": "node.mailstore.maintenance.chores",

@@ -18,7 +18,7 @@ from typing import Final
 
 from mailraft.gateway.common.address_syntax import has_control_characters, sasl_username
 from mailraft.gateway.common.addresses import Addresses, AliasLoopError
-from mailraft.gateway.stream import ClosedError, Stream
+from mailraft.gateway.common.stream import ClosedError, Stream
 from mailraft.wire.errors import MailraftError
 
 REQUEST_MAX_BYTES: Final = 10_000

@@ -16,8 +16,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from mailraft.gateway.common.address_syntax import sasl_username
+from mailraft.gateway.common.stream import ClosedError, Stream, TooLongError
 from mailraft.gateway.logins import LoginFailedError, Logins, LoginThrottledError
-from mailraft.gateway.stream import ClosedError, Stream, TooLongError
 from mailraft.wire import limits
 from mailraft.wire.errors import MailraftError
 

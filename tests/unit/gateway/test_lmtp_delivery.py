@@ -14,8 +14,8 @@ from doors import open_door
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors, id_of_mail
 from mailraft.gateway.common.addresses import Addresses
 from mailraft.gateway.common.spool import MIB, SpoolBudget
+from mailraft.gateway.common.stream import Stream
 from mailraft.gateway.lmtp import Lmtp
-from mailraft.gateway.stream import Stream
 
 TEXT = b"Subject: hello\r\n\r\ntext\r\n"
 LARGE = TEXT + (b"x" * 78 + b"\r\n") * 15_000  # uploaded, because it exceeds 1 MiB
