@@ -18,6 +18,7 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.common.addresses import Addresses
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.stream import hang_up
+from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.imap.server import ImapServer
 from mailraft.gateway.imap.settings import (
     CACHE_BYTES,
@@ -31,7 +32,6 @@ from mailraft.gateway.metrics import GatewayMetrics
 from mailraft.gateway.postfix.maps import Maps
 from mailraft.gateway.postfix.sasl import Sasl
 from mailraft.gateway.readiness import Readiness
-from mailraft.gateway.tls import ServerTls
 
 log = logging.getLogger(__name__)
 

@@ -36,6 +36,7 @@ MOVED_MODULES = {
     "cluster.versions": "cluster.operate.versions",
     "gateway.addresses": "gateway.common.addresses",
     "gateway.stream": "gateway.common.stream",
+    "gateway.tls": "gateway.common.tls",
     "node.interfaces": "node.common.interfaces",
     "node.mailstore.upkeep": "node.mailstore.maintenance",
     "node.mailstore.upkeep.chores": "node.mailstore.maintenance.chores",

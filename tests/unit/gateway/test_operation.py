@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 import imap_gateway
 from mailraft.client import AsyncClient
+from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.readiness import Readiness
-from mailraft.gateway.tls import ServerTls
 
 
 def write_certificate(folder: Path, key_type: str) -> bytes:
