@@ -16,12 +16,12 @@ from typing import Final, NoReturn
 
 from mailraft.client import AsyncClient
 from mailraft.gateway.common.addresses import Addresses, LeadsElsewhereError, Place
+from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.common.spool import Spool, SpoolBudget, SpoolFullError
 from mailraft.gateway.common.stream import ClosedError, SilentError, Stream, TooLongError
 from mailraft.gateway.lmtp_delivery import deliver
 from mailraft.gateway.lmtp_envelope import parse_path, trace_fields
-from mailraft.gateway.metrics import GatewayMetrics
 from mailraft.wire import errors, limits
 
 log = logging.getLogger(__name__)

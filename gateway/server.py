@@ -16,6 +16,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.client import AsyncClient
 from mailraft.gateway.common.addresses import Addresses
+from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.stream import hang_up
 from mailraft.gateway.common.tls import ServerTls
@@ -28,7 +29,6 @@ from mailraft.gateway.imap.settings import (
 )
 from mailraft.gateway.lmtp import Lmtp
 from mailraft.gateway.logins import Attempt, Logins
-from mailraft.gateway.metrics import GatewayMetrics
 from mailraft.gateway.postfix.maps import Maps
 from mailraft.gateway.postfix.sasl import Sasl
 from mailraft.gateway.readiness import Readiness

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from prometheus_client import CollectorRegistry
 
-from mailraft.gateway.metrics import GatewayMetrics
+from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.node.common.metrics import NodeCollector, NodeMetrics
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.backend import DiskUsage

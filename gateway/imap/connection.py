@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakValueDictionary
 
 from mailraft.client import AsyncClient, MailraftError, errors
+from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.imap import settings
 from mailraft.gateway.imap.errors import (
@@ -32,7 +33,6 @@ from mailraft.gateway.imap.mailbox.indexes import Indexes
 from mailraft.gateway.imap.mailbox.recent import Key, Recent
 from mailraft.gateway.imap.untagged import MailboxSession
 from mailraft.gateway.imap.watching import RETRY_S, Watching
-from mailraft.gateway.metrics import GatewayMetrics
 
 if TYPE_CHECKING:
     from mailraft.gateway.logins import Logins
