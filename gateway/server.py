@@ -15,6 +15,7 @@ from typing import Any, Final
 from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.client import AsyncClient
+from mailraft.gateway.auth.logins import Attempt, Logins
 from mailraft.gateway.common.addresses import Addresses
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
@@ -28,7 +29,6 @@ from mailraft.gateway.imap.settings import (
     ImapSettings,
 )
 from mailraft.gateway.lmtp import Lmtp
-from mailraft.gateway.logins import Attempt, Logins
 from mailraft.gateway.postfix.maps import Maps
 from mailraft.gateway.postfix.sasl import Sasl
 from mailraft.gateway.readiness import Readiness

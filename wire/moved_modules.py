@@ -35,6 +35,7 @@ MOVED_MODULES = {
     "cluster.settings": "cluster.process.settings",
     "cluster.versions": "cluster.operate.versions",
     "gateway.addresses": "gateway.common.addresses",
+    "gateway.logins": "gateway.auth.logins",
     "gateway.metrics": "gateway.common.metrics",
     "gateway.stream": "gateway.common.stream",
     "gateway.tls": "gateway.common.tls",

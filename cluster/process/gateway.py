@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from mailraft.client import AsyncClient, metrics
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.gateway.auth.logins import Attempt
 from mailraft.gateway.common.tls import ServerTls
-from mailraft.gateway.logins import Attempt
 from mailraft.gateway.server import Gateway, GatewayOptions
 from mailraft.wire.server.access import Decision
 from mailraft.wire.server.audit import AuditLog

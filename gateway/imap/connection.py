@@ -35,7 +35,7 @@ from mailraft.gateway.imap.untagged import MailboxSession
 from mailraft.gateway.imap.watching import RETRY_S, Watching
 
 if TYPE_CHECKING:
-    from mailraft.gateway.logins import Logins
+    from mailraft.gateway.auth.logins import Logins
 
 T = TypeVar("T")
 Handler = Callable[["Connection", Any], Awaitable[str]]

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 
 from mailraft.client import AsyncClient
+from mailraft.gateway.auth.logins import Logins
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.imap.commands import HANDLERS
@@ -16,7 +17,6 @@ from mailraft.gateway.imap.mailbox.indexes import Indexes
 from mailraft.gateway.imap.mailbox.recent import Recent
 from mailraft.gateway.imap.settings import ImapSettings
 from mailraft.gateway.imap.watching import Watching
-from mailraft.gateway.logins import Logins
 
 
 class ImapServer:

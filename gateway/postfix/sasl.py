@@ -15,9 +15,9 @@ from base64 import b64decode, b64encode
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from mailraft.gateway.auth.logins import LoginFailedError, Logins, LoginThrottledError
 from mailraft.gateway.common.address_syntax import sasl_username
 from mailraft.gateway.common.stream import ClosedError, Stream, TooLongError
-from mailraft.gateway.logins import LoginFailedError, Logins, LoginThrottledError
 from mailraft.wire import limits
 from mailraft.wire.errors import MailraftError
 

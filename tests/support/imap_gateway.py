@@ -12,9 +12,9 @@ from doors import open_door
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.cluster.topology import mapfile
 from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.gateway.auth.logins import Login, LoginFailedError, Logins
 from mailraft.gateway.common.addresses import Addresses
 from mailraft.gateway.imap import ImapServer, ImapSettings
-from mailraft.gateway.logins import Login, LoginFailedError, Logins
 from mailraft.node.server import NodeOptions, NodeServer
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import Insecure

@@ -6,12 +6,12 @@ import asyncio
 from base64 import b64encode
 from typing import TYPE_CHECKING
 
+from mailraft.gateway.auth.logins import LoginFailedError, LoginThrottledError
 from mailraft.gateway.imap.errors import BadError, ByeError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.parser import base64
 from mailraft.gateway.imap.mailbox.defaults import create_default_mailboxes
 from mailraft.gateway.imap.settings import BEFORE_LOGIN_MAX_BYTES, LOGINS_MAX
-from mailraft.gateway.logins import LoginFailedError, LoginThrottledError
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler

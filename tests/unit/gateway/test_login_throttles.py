@@ -10,9 +10,9 @@ import pytest
 
 from doors import open_door
 from mailraft.client import AsyncClient, errors
-from mailraft.gateway import logins
+from mailraft.gateway.auth import logins
+from mailraft.gateway.auth.logins import Login, LoginFailedError, Logins, LoginThrottledError
 from mailraft.gateway.common.addresses import Addresses
-from mailraft.gateway.logins import Login, LoginFailedError, Logins, LoginThrottledError
 from mailraft.gateway.postfix.sasl import Sasl
 from mailraft.v1 import login_pb2
 from mailraft.wire import passwords

@@ -9,9 +9,9 @@ import pytest
 
 from doors import open_door
 from mailraft.client import AsyncClient, errors
-from mailraft.gateway import logins
+from mailraft.gateway.auth import logins
+from mailraft.gateway.auth.logins import LoginFailedError, Logins
 from mailraft.gateway.common.addresses import Addresses
-from mailraft.gateway.logins import LoginFailedError, Logins
 from mailraft.gateway.postfix.maps import Maps
 from mailraft.gateway.postfix.sasl import Sasl
 from mailraft.wire import passwords

@@ -9,7 +9,7 @@ import pytest
 from imap_gateway import PASSWORD, gateway
 from imap_talk import Talk, connected
 from mailraft.client import AsyncClient
-from mailraft.gateway import logins
+from mailraft.gateway.auth import logins
 from mailraft.gateway.imap import ImapSettings
 from mailraft.gateway.imap.settings import LOGINS_MAX
 from mailraft.wire import passwords

@@ -1,0 +1,1 @@
+"""Authenticates the users of a gateway."""
