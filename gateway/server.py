@@ -28,7 +28,7 @@ from mailraft.gateway.imap.settings import (
     CONNECTIONS_PER_USER_MAX,
     ImapSettings,
 )
-from mailraft.gateway.lmtp import Lmtp
+from mailraft.gateway.lmtp.server import Lmtp
 from mailraft.gateway.postfix.maps import Maps
 from mailraft.gateway.postfix.sasl import Sasl
 from mailraft.gateway.readiness import Readiness

@@ -12,8 +12,9 @@ from prometheus_client import CollectorRegistry
 import imap_gateway
 from imap_talk import connected
 from mailraft.client import AsyncClient
-from mailraft.gateway import lmtp, server
+from mailraft.gateway import server
 from mailraft.gateway.imap import ImapSettings
+from mailraft.gateway.lmtp import server as lmtp
 from mailraft.gateway.server import Gateway, GatewayOptions
 
 

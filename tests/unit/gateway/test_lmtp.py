@@ -11,9 +11,9 @@ import pytest
 
 from doors import open_door
 from mailraft.client import AsyncClient, Consistency, errors
-from mailraft.gateway import lmtp
 from mailraft.gateway.common.addresses import Addresses
-from mailraft.gateway.lmtp import Lmtp
+from mailraft.gateway.lmtp import server
+from mailraft.gateway.lmtp.server import Lmtp
 
 MAIL = b"Subject: hello\r\n\r\n.a dot\r\n..and two\r\n"
 PATH = b"Return-Path: <carol@example.org>\r\n"
@@ -162,7 +162,7 @@ async def test_too_large_a_mail_is_refused_and_forgotten(
     mail: AsyncClient, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The connection goes on behind it."""
-    monkeypatch.setattr(lmtp.limits, "UPLOAD_MAX_BYTES", 100_000)
+    monkeypatch.setattr(server.limits, "UPLOAD_MAX_BYTES", 100_000)
     begin = b"LHLO me\r\nMAIL FROM:<>\r\nRCPT TO:<alice>\r\n"
     much = b"x" * 200_000 + b"\r\n"
     for part in (

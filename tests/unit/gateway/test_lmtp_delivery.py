@@ -15,7 +15,7 @@ from mailraft.client import AsyncClient, Consistency, MailboxRole, errors, id_of
 from mailraft.gateway.common.addresses import Addresses
 from mailraft.gateway.common.spool import MIB, SpoolBudget
 from mailraft.gateway.common.stream import Stream
-from mailraft.gateway.lmtp import Lmtp
+from mailraft.gateway.lmtp.server import Lmtp
 
 TEXT = b"Subject: hello\r\n\r\ntext\r\n"
 LARGE = TEXT + (b"x" * 78 + b"\r\n") * 15_000  # uploaded, because it exceeds 1 MiB
@@ -205,7 +205,7 @@ async def test_an_account_is_renamed_during_data(
     store: AsyncClient, monkeypatch: pytest.MonkeyPatch, slow: bool
 ) -> None:
     """Mail for its alias neither bounces nor reaches a later account of the old name."""
-    monkeypatch.setattr("mailraft.gateway.lmtp.RESOLUTION_MAX_AGE_S", 0 if slow else 60)
+    monkeypatch.setattr("mailraft.gateway.lmtp.server.RESOLUTION_MAX_AGE_S", 0 if slow else 60)
     await store.set_alias("info", ["alice"])
     async with connect(store) as (reader, writer):
         writer.write(b"MAIL FROM:<>\r\nRCPT TO:<info>\r\nDATA\r\n")
