@@ -21,7 +21,7 @@ from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.common.spool import Spool, SpoolBudget, SpoolFullError
 from mailraft.gateway.common.stream import ClosedError, SilentError, Stream, TooLongError
 from mailraft.gateway.lmtp.delivery import deliver
-from mailraft.gateway.lmtp_envelope import parse_path, trace_fields
+from mailraft.gateway.lmtp.envelope import parse_path, trace_fields
 from mailraft.wire import errors, limits
 
 log = logging.getLogger(__name__)
