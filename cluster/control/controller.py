@@ -13,6 +13,7 @@ from typing import Any
 
 import grpc
 
+from mailraft.cluster.control.meta import settings, state
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.observed import (
     Action,
@@ -27,7 +28,6 @@ from mailraft.cluster.control.observed import (
     SetState,
 )
 from mailraft.cluster.control.plan import plan
-from mailraft.cluster.meta import settings, state
 from mailraft.cluster.topology.maps import ClusterMaps
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, meta_pb2
 from mailraft.node.common.interfaces import Peer, View

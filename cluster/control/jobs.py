@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Callable
 
 from mailraft.cluster.control import node_jobs
 from mailraft.cluster.control.controller import Controller
+from mailraft.cluster.control.meta import state
 from mailraft.cluster.control.metagroup import MetaGroup, fingerprint
-from mailraft.cluster.meta import state
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.services import validate
 from mailraft.node.services.base import Call, Service, service

@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 import grpc
 
+from mailraft.cluster.control.meta import state
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.errors import MapFileError, TooOldError
-from mailraft.cluster.meta import state
 from mailraft.cluster.topology.maps import ClusterMaps
 from mailraft.node.common.interfaces import Peer
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc

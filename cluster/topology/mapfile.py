@@ -1,7 +1,7 @@
 """The cluster map as a file: what a cluster begins with, and what a node saw last.
 
 The file is the protobuf JSON of mailraft.v1.ClusterMap. Every process of a new cluster is given the
-same; from then on the meta group keeps the map (cluster/meta), and each node a copy of it.
+same; from then on the meta group keeps the map (cluster/control/meta), and each node a copy of it.
 """
 
 from __future__ import annotations

@@ -16,10 +16,10 @@ from tests.sim.watch import PropertyError
 
 from dict_view import DictView
 from mailraft.cluster.control.controller import command_of
+from mailraft.cluster.control.meta import settings, state
+from mailraft.cluster.control.meta.machine import MetaStateMachine
 from mailraft.cluster.control.observed import Action, Change, HandOver, Observed
 from mailraft.cluster.control.plan import plan
-from mailraft.cluster.meta import settings, state
-from mailraft.cluster.meta.machine import MetaStateMachine
 from mailraft.cluster.topology import mapfile
 from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import META_GROUP, Entry, EntryKind, Proposal, node_of

@@ -16,8 +16,8 @@ from tests.sim.watch import PropertyError
 
 from mailraft.cluster.control import moves, node_jobs
 from mailraft.cluster.control import plan as planning
+from mailraft.cluster.control.meta import machine, nodes
 from mailraft.cluster.control.observed import Action, Change, Observed
-from mailraft.cluster.meta import machine, nodes
 from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.mailstore.transaction import Transaction
 

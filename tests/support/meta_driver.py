@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dict_view import DictView
-from mailraft.cluster.meta import machine, state
+from mailraft.cluster.control.meta import machine, state
 from mailraft.cluster.topology import mapfile
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, Proposal, replica_id

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from mailraft.cluster.control.meta.settings import DEFAULTS
 from mailraft.cluster.control.observed import Observed
-from mailraft.cluster.meta.settings import DEFAULTS
 from mailraft.cluster.topology import mapfile
 from mailraft.internal.v1 import control_pb2
 from mailraft.v1 import cluster_pb2

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from mailraft.cluster.meta import jobs, settings, state
+from mailraft.cluster.control.meta import jobs, settings, state
 from mailraft.cluster.topology import mapfile
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import node_of

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from mailraft.cluster.meta.nodes import head_of
-from mailraft.cluster.meta.state import level_policy
+from mailraft.cluster.control.meta.nodes import head_of
+from mailraft.cluster.control.meta.state import level_policy
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.mailstore.errors import Refused, bad_field
 from mailraft.node.mailstore.transaction import Transaction

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from mailraft.cluster.meta import jobs, levels, nodes, settings
+from mailraft.cluster.control.meta import jobs, levels, nodes, settings
 from mailraft.internal.v1 import meta_pb2, record_pb2
 from mailraft.node.common.interfaces import (
     META_GROUP,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from mailraft.cluster.meta import nodes
-from mailraft.cluster.meta.state import FINISHED, job_id, job_number
+from mailraft.cluster.control.meta import nodes
+from mailraft.cluster.control.meta.state import FINISHED, job_id, job_number
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine import keys

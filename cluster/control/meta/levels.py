@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mailraft.cluster.meta.nodes import head_of
+from mailraft.cluster.control.meta.nodes import head_of
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.mailstore.errors import Refused, UnknownFormatError
 from mailraft.node.mailstore.transaction import Transaction
