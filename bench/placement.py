@@ -11,8 +11,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from bench import figures
-from mailraft.cluster.topology.placement import Placement, leader_skew, load, place, skew, target
-from mailraft.cluster.topology.zones import Node, Topology
+from mailraft.cluster.control.topology.placement import (
+    Placement,
+    leader_skew,
+    load,
+    place,
+    skew,
+    target,
+)
+from mailraft.cluster.control.topology.zones import Node, Topology
 
 ZONES = 10
 NODES_PER_HOST = 4

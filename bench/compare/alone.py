@@ -22,9 +22,9 @@ from bench.compare.rows import OURS
 from bench.compare.worker import Worker
 from bench.harness import Work, percentile, run_units
 from mailraft.client import AsyncClient, Consistency, MailraftError
+from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process.log_level import LogLevel
-from mailraft.cluster.topology.addresses import split_address
 
 DEADLINE_S = 60.0
 REST_S = 2.0

@@ -19,7 +19,7 @@ from bench.harness import cpu_s, local_cluster
 from bench.imap import measure
 from bench.imap.program import PASSWORD
 from mailraft.client import Consistency
-from mailraft.cluster.topology.addresses import split_address
+from mailraft.cluster.control.topology.addresses import split_address
 
 MESSAGES_PER_PROTOCOL = 32
 SIZE_BYTES = 45_000_000

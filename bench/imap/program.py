@@ -6,7 +6,7 @@ import socket
 import ssl
 import time
 
-from mailraft.cluster.topology.addresses import split_address
+from mailraft.cluster.control.topology.addresses import split_address
 
 PASSWORD = "bench"  # noqa: S105  # of a cluster that lives for one run
 DEADLINE_S = 120.0

@@ -17,7 +17,7 @@ from functools import partial
 from typing import NamedTuple
 
 from bench.imap.program import DEADLINE_S, PASSWORD, Program
-from mailraft.cluster.topology.addresses import split_address
+from mailraft.cluster.control.topology.addresses import split_address
 
 _APPEND_BATCH = 250
 

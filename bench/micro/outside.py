@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from bench.micro.work import BATCH, account, mails, requests
 from mailraft.client import AsyncClient
-from mailraft.cluster.topology import mapfile
+from mailraft.cluster.control.topology import mapfile
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.methods import METHODS
 from mailraft.router.server.service import handlers

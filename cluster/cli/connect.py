@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from mailraft.cluster.cli.output import COMMON
+from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.cluster.errors import CertificateError, NotReadyError, SettingsError
 from mailraft.cluster.local import runfile
-from mailraft.cluster.topology.addresses import is_loopback, split_address
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from mailraft.cluster.control.meta import settings, state
 from mailraft.cluster.control.metagroup import MetaGroup, fingerprint
 from mailraft.cluster.control.observed import Observed
 from mailraft.cluster.control.overview import overview
+from mailraft.cluster.control.topology.zones import Node, PlacementError, Topology
 from mailraft.cluster.control.upgrades import enabled, level_to_enable
-from mailraft.cluster.topology.zones import Node, PlacementError, Topology
 from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import node_of
 from mailraft.node.services.base import Call, Service, service

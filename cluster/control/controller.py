@@ -28,7 +28,7 @@ from mailraft.cluster.control.observed import (
     SetState,
 )
 from mailraft.cluster.control.plan import plan
-from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, meta_pb2
 from mailraft.node.common.interfaces import Peer, View
 from mailraft.v1 import cluster_pb2

@@ -11,8 +11,8 @@ import grpc
 
 from mailraft.cluster.control.meta import state
 from mailraft.cluster.control.metagroup import MetaGroup
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import MapFileError, TooOldError
-from mailraft.cluster.topology.maps import ClusterMaps
 from mailraft.node.common.interfaces import Peer
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire.credentials import AnyCredentials, open_channel

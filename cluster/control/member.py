@@ -12,8 +12,8 @@ from mailraft.cluster.control.jobs import Jobs
 from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.meta.machine import MetaStateMachine
 from mailraft.cluster.control.metagroup import MetaGroup
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import TooOldError
-from mailraft.cluster.topology.maps import ClusterMaps
 from mailraft.node.runtime.loop import now_s
 from mailraft.node.server import NodeOptions, NodeServer
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from google.protobuf.message import Message
 
 from mailraft.cluster.control.meta import machine
-from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import META_GROUP, View, node_of
 from mailraft.node.mailstore.transaction import Transaction

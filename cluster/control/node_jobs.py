@@ -10,8 +10,8 @@ from dataclasses import replace
 
 from mailraft.cluster.control.observed import Action, Advance, Begin, Observed, SetState
 from mailraft.cluster.control.progress import advanced, finished
-from mailraft.cluster.topology.placement import Move, Placement, moves, target
-from mailraft.cluster.topology.zones import Node, PlacementError
+from mailraft.cluster.control.topology.placement import Move, Placement, moves, target
+from mailraft.cluster.control.topology.zones import Node, PlacementError
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import META_GROUP, GroupId, node_of
 from mailraft.v1 import cluster_pb2, job_pb2

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from mailraft.cluster.control.node_jobs import META_REPLICATION
 from mailraft.cluster.control.observed import Observed
+from mailraft.cluster.control.topology.zones import Node
 from mailraft.cluster.control.upgrades import enabled
-from mailraft.cluster.topology.zones import Node
 from mailraft.internal.v1 import control_pb2
 from mailraft.node.common.interfaces import META_GROUP, node_of
 from mailraft.node.engine.backend import DiskUsage

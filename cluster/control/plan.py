@@ -20,8 +20,8 @@ from mailraft.cluster.control.observed import (
     Record,
     RecordForced,
 )
-from mailraft.cluster.topology.leaders import spread_leaders
-from mailraft.cluster.topology.zones import Node, PlacementError, Topology
+from mailraft.cluster.control.topology.leaders import spread_leaders
+from mailraft.cluster.control.topology.zones import Node, PlacementError, Topology
 from mailraft.internal.v1 import control_pb2
 from mailraft.node.common.interfaces import META_GROUP, node_of
 from mailraft.node.peers.clocks import SKEW_MS_MAX

@@ -26,6 +26,9 @@ from typing import Self
 from mailraft.client import AsyncClient
 from mailraft.cluster import private
 from mailraft.cluster.certs import authority
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.addresses import split_address
+from mailraft.cluster.control.topology.maps import FILE_NAME
 from mailraft.cluster.errors import (
     ClusterError,
     FolderInUseError,
@@ -39,9 +42,6 @@ from mailraft.cluster.operate.nodes import ROUTER, Nodes, leaders
 from mailraft.cluster.operate.operator import Operator
 from mailraft.cluster.process import settings
 from mailraft.cluster.process.log_level import LogLevel
-from mailraft.cluster.topology import mapfile
-from mailraft.cluster.topology.addresses import split_address
-from mailraft.cluster.topology.maps import FILE_NAME
 from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure

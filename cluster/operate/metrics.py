@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from mailraft.cluster.topology.addresses import split_address
+from mailraft.cluster.control.topology.addresses import split_address
 
 DEADLINE_S = 2.0
 PAGE_BYTES_MAX = 16 * 1024 * 1024

@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 import structlog
 
 from mailraft.cluster.certs import authority
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import ClusterError, ExitCode, ListenError, SettingsError
 from mailraft.cluster.process import logs
 from mailraft.cluster.process.settings import (
@@ -26,8 +28,6 @@ from mailraft.cluster.process.settings import (
     RouterSettings,
     ServerSettings,
 )
-from mailraft.cluster.topology import mapfile
-from mailraft.cluster.topology.maps import ClusterMaps
 from mailraft.wire import tracing
 from mailraft.wire.credentials import AnyCredentials, CannotListenError, Credentials, Insecure
 from mailraft.wire.server.access import Role

@@ -18,6 +18,8 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import NameOID
 
 from mailraft.cluster.certs import authority
+from mailraft.cluster.control.topology import mapfile, maps
+from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.errors import ClusterError, SettingsError
 from mailraft.cluster.process import compose
 from mailraft.cluster.process.settings import (
@@ -28,8 +30,6 @@ from mailraft.cluster.process.settings import (
     ServerSettings,
     environment,
 )
-from mailraft.cluster.topology import mapfile, maps
-from mailraft.cluster.topology.addresses import split_address
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import TARGET_NAME, Credentials
 from mailraft.wire.server.access import Role

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
-from mailraft.cluster.topology.addresses import is_loopback, split_address
+from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.wire.credentials import AnyCredentials, Credentials, InsecureAddressError
 
 REQUEST_MAX_BYTES = 8 * 1024

@@ -19,9 +19,9 @@ from pydantic import AfterValidator, Field, ValidationError, model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from mailraft.cluster import textfile
+from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.log_level import LogLevel
-from mailraft.cluster.topology.addresses import is_loopback, split_address
 
 ENV_PREFIX = "MAILRAFT_"
 MIB = 1024 * 1024

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from examples.demo.delivery import Ledger
 from examples.demo.readback import Comparison, compare
 from examples.demo.replica import Body
+from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.local.cluster import LocalCluster
-from mailraft.cluster.topology.addresses import split_address
 from mailraft.wire import passwords
 
 DEADLINE_S = 60.0

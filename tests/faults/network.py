@@ -15,10 +15,10 @@ from collections.abc import Coroutine, Iterable
 from pathlib import Path
 from random import Random
 
+from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.local import ports
 from mailraft.cluster.local.child import Child
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.topology.addresses import split_address
 
 CHUNK_BYTES = 64 * 1024
 # Chunks that wait on one connection for their time; past it the sender is read no further.

@@ -23,8 +23,8 @@ from tests.faults.damage import (
 )
 from tests.faults.rows import note
 
+from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.topology import mapfile
 from mailraft.node.common.interfaces import MAP_FILE
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]

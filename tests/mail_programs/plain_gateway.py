@@ -2,8 +2,8 @@
 
 from contextlib import asynccontextmanager
 
+from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.topology.addresses import split_address
 from mailraft.wire import passwords
 
 

@@ -17,11 +17,11 @@ from pathlib import Path
 import pytest
 from imapclient import FLAGGED, SEEN, IMAPClient
 
+from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.local import ports
 from mailraft.cluster.local.child import Child
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process import settings
-from mailraft.cluster.topology.addresses import split_address
 from mailraft.wire import passwords
 
 pytestmark = pytest.mark.timeout(1800)

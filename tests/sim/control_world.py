@@ -20,7 +20,7 @@ from mailraft.cluster.control.meta import settings, state
 from mailraft.cluster.control.meta.machine import MetaStateMachine
 from mailraft.cluster.control.observed import Action, Change, HandOver, Observed
 from mailraft.cluster.control.plan import plan
-from mailraft.cluster.topology import mapfile
+from mailraft.cluster.control.topology import mapfile
 from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import META_GROUP, Entry, EntryKind, Proposal, node_of
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2

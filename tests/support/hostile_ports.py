@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from mailraft.cluster.topology.addresses import split_address
+from mailraft.cluster.control.topology.addresses import split_address
 
 # Who says nothing for so long has read what there was, and waits for more.
 ANSWER_DEADLINE_S = 0.5

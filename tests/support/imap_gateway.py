@@ -10,8 +10,8 @@ from prometheus_client import CollectorRegistry
 
 from doors import open_door
 from mailraft.client import AsyncClient, Consistency, errors
-from mailraft.cluster.topology import mapfile
-from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.gateway.auth.logins import Login, LoginFailedError, Logins
 from mailraft.gateway.common.addresses import Addresses
 from mailraft.gateway.imap import ImapServer, ImapSettings

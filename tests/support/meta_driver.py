@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dict_view import DictView
 from mailraft.cluster.control.meta import machine, state
-from mailraft.cluster.topology import mapfile
+from mailraft.cluster.control.topology import mapfile
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, Proposal, replica_id
 from mailraft.v1 import admin_pb2, cluster_pb2, error_pb2, job_pb2

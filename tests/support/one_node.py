@@ -17,8 +17,8 @@ from grpc_driver import GrpcDriver, Loop
 from mailbox_audit import audit
 from mailbox_driver import START_MS
 from mailraft.client import AsyncClient
-from mailraft.cluster.topology import mapfile
-from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.maintenance import chores
 from mailraft.node.replica.shard import Replica

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from mailraft.cluster.control.meta.settings import DEFAULTS
 from mailraft.cluster.control.observed import Observed
-from mailraft.cluster.topology import mapfile
+from mailraft.cluster.control.topology import mapfile
 from mailraft.internal.v1 import control_pb2
 from mailraft.v1 import cluster_pb2
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry
 
-from mailraft.cluster.topology import mapfile
-from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.node.server import NodeOptions, NodeServer
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import Insecure

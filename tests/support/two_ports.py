@@ -21,8 +21,8 @@ import mailraft.internal.v1
 import mailraft.v1
 from mailraft.cluster.certs import authority
 from mailraft.cluster.control.member import Member
-from mailraft.cluster.topology import mapfile
-from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.node.server import NodeOptions
 from mailraft.router.server import service
 from mailraft.v1 import cluster_pb2

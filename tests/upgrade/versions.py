@@ -9,10 +9,10 @@ from pathlib import Path
 
 from tests.faults import armed
 
+from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.local.child import Child
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.operate.operator import Operator
-from mailraft.cluster.topology import mapfile
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.v1 import job_pb2
 from mailraft.wire import feature_levels

@@ -168,7 +168,7 @@ async def _asked(connection: Connection) -> dict[str, Any]:
 
 def _hosts(cluster_map: Any) -> dict[str, str]:
     """What stands for the machines: their nodes' names."""
-    from mailraft.cluster.topology.addresses import split_address
+    from mailraft.cluster.control.topology.addresses import split_address
 
     found = {}
     for node in (cluster_map or {}).get("nodes", ()):

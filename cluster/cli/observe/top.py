@@ -126,7 +126,7 @@ def _metrics_addresses(given: list[str] | tuple[str, ...], *, local: bool) -> di
     if running is not None:
         processes = (running.router, *running.nodes)
         return {each.name: each.metrics for each in processes if each.metrics}
-    from mailraft.cluster.topology.addresses import split_address
+    from mailraft.cluster.control.topology.addresses import split_address
 
     found = {}
     for each in given:

@@ -150,8 +150,8 @@ async def add(
 
 def _write_config(folder: Path, cluster_map: cluster_pb2.ClusterMap, values: Values) -> None:
     """What `mailraft node --config` needs, but for its certificate."""
+    from mailraft.cluster.control.topology import mapfile
     from mailraft.cluster.process import settings
-    from mailraft.cluster.topology import mapfile
 
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -16,9 +16,9 @@ from mailraft.cluster.cli.session import (
     TimeoutOption,
     admin_command,
 )
+from mailraft.cluster.control.topology import placement
+from mailraft.cluster.control.topology.zones import Node, PlacementError
 from mailraft.cluster.operate.status import ClusterStatus
-from mailraft.cluster.topology import placement
-from mailraft.cluster.topology.zones import Node, PlacementError
 from mailraft.v1 import admin_pb2, job_pb2
 
 app = typer.Typer(

@@ -95,8 +95,8 @@ def make_map(
 
     Example: mailraft config map map.json --node 1=h1:7400@a --node 2=h2:7400@b
     """
+    from mailraft.cluster.control.topology import mapfile
     from mailraft.cluster.errors import SettingsError
-    from mailraft.cluster.topology import mapfile
 
     with guarded(output):
         cluster_map = mapfile.make([_node(each) for each in node], shards)
@@ -114,8 +114,8 @@ def make_map(
 
 def _node(text: str) -> cluster_pb2.Node:
     """A node of NUMBER=HOST:PORT[@ZONE]. On loopback each counts as a host of its own."""
+    from mailraft.cluster.control.topology.addresses import is_loopback, split_address
     from mailraft.cluster.errors import SettingsError
-    from mailraft.cluster.topology.addresses import is_loopback, split_address
     from mailraft.v1 import cluster_pb2
 
     number, _, rest = text.partition("=")

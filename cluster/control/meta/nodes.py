@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from mailraft.cluster.control.meta.state import FINISHED
-from mailraft.cluster.topology.addresses import split_address
+from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import node_of
 from mailraft.node.engine import keys

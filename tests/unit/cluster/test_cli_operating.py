@@ -15,9 +15,9 @@ from mailraft.cluster.cli import app
 from mailraft.cluster.cli.operate import rebalance
 from mailraft.cluster.control.meta.settings import DEFAULTS
 from mailraft.cluster.control.overview import overview
+from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.operate.status import ClusterStatus
-from mailraft.cluster.topology import mapfile
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 from mailraft.wire import errors
 from seen_cluster import GIB, seen, silent

@@ -5,9 +5,9 @@ import google_crc32c
 import pytest
 from google.protobuf.json_format import MessageToJson
 
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import FILE_NAME, ClusterMaps
 from mailraft.cluster.errors import MapFileError
-from mailraft.cluster.topology import mapfile
-from mailraft.cluster.topology.maps import FILE_NAME, ClusterMaps
 from mailraft.node.common.interfaces import Configuration
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.slots import SLOTS

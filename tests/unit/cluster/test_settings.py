@@ -2,10 +2,10 @@ from pathlib import Path
 
 import pytest
 
+from mailraft.cluster.control.topology.addresses import is_loopback
 from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.cluster.process import settings
 from mailraft.cluster.process.settings import NodeSettings, RouterSettings
-from mailraft.cluster.topology.addresses import is_loopback
 
 NODE = {"node": 1, "data_dir": "data", "listen_address": "127.0.0.1:7401", "map_file": "map.json"}
 

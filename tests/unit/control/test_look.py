@@ -10,7 +10,7 @@ from typing import cast
 from mailraft.cluster.control.controller import Controller
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.observed import Observed
-from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.node.common.interfaces import Peer
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire.credentials import Insecure

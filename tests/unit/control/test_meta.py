@@ -9,7 +9,7 @@ import pytest
 from dict_view import DictView
 from mailraft.cluster.control.meta import machine, nodes, state
 from mailraft.cluster.control.metagroup import fingerprint
-from mailraft.cluster.topology import mapfile
+from mailraft.cluster.control.topology import mapfile
 from mailraft.internal.v1 import command_pb2, meta_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, Proposal, replica_id
 from mailraft.node.mailstore import rules

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from mailraft.cluster.control.meta import jobs, settings, state
-from mailraft.cluster.topology import mapfile
+from mailraft.cluster.control.topology import mapfile
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import node_of
 from mailraft.node.engine import keys

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mailraft.cluster.topology.placement import (
+from mailraft.cluster.control.topology.placement import (
     TOLERANCE,
     Move,
     Placement,
@@ -22,7 +22,7 @@ from mailraft.cluster.topology.placement import (
     skew,
     target,
 )
-from mailraft.cluster.topology.zones import Node, PlacementError, Topology
+from mailraft.cluster.control.topology.zones import Node, PlacementError, Topology
 from mailraft.v1 import cluster_pb2
 
 DRAINING = cluster_pb2.NODE_STATE_DRAINING

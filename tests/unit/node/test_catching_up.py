@@ -13,8 +13,8 @@ from prometheus_client import CollectorRegistry
 
 from mailraft.cluster.control.map_follower import CATCH_UP_S, MapFollower
 from mailraft.cluster.control.member import Member
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import TooOldError
-from mailraft.cluster.topology.maps import ClusterMaps
 from mailraft.node.server import NodeOptions
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire.credentials import Insecure

@@ -8,8 +8,8 @@ from typing import Any, cast
 import pytest
 from tests.sim.disk import SimDisk
 
-from mailraft.cluster.topology import mapfile
-from mailraft.cluster.topology.maps import ClusterMaps
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.consensus.host import Host
 from mailraft.node.runtime.hosting import Hosting

@@ -19,10 +19,10 @@ from mailraft.cluster.control.jobs import Jobs
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.observed import Observed
 from mailraft.cluster.control.overview import overview
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import FILE_NAME, ClusterMaps
 from mailraft.cluster.control.upgrades import level_to_enable
 from mailraft.cluster.errors import TooOldError
-from mailraft.cluster.topology import mapfile
-from mailraft.cluster.topology.maps import FILE_NAME, ClusterMaps
 from mailraft.internal.v1 import meta_pb2, peer_service_pb2_grpc, raft_pb2
 from mailraft.node.engine.errors import UnknownFormatError as UnknownFolderError
 from mailraft.node.engine.store import Store

@@ -6,7 +6,7 @@ import pytest
 
 MOVED = {
     "mailraft.cluster.operator": "mailraft.cluster.operate.operator",
-    "mailraft.cluster.mapfile": "mailraft.cluster.topology.mapfile",
+    "mailraft.cluster.mapfile": "mailraft.cluster.control.topology.mapfile",
     "mailraft.cluster.backup.store": "mailraft.cluster.backup.format.store",
     "mailraft.wire.guard": "mailraft.wire.server.interceptor",
     "mailraft.wire.access": "mailraft.wire.server.access",

@@ -6,7 +6,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from mailraft.cluster.topology.zones import Node
+from mailraft.cluster.control.topology.zones import Node
 
 Step = tuple[int, int]  # a shard, and the node at the other end
 

@@ -14,8 +14,8 @@ import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import MapFileError
-from mailraft.cluster.topology import mapfile
 from mailraft.node.common.interfaces import MAP_FILE, Configuration, GroupId, Peer, ReplicaId
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import feature_levels

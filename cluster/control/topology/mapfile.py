@@ -15,10 +15,10 @@ import google_crc32c
 from google.protobuf import json_format
 
 from mailraft.cluster import textfile
+from mailraft.cluster.control.topology.addresses import split_address
+from mailraft.cluster.control.topology.placement import place
+from mailraft.cluster.control.topology.zones import Node, PlacementError
 from mailraft.cluster.errors import MapFileError, TooOldError
-from mailraft.cluster.topology.addresses import split_address
-from mailraft.cluster.topology.placement import place
-from mailraft.cluster.topology.zones import Node, PlacementError
 from mailraft.node.common.interfaces import META_GROUP, node_of, replica_id
 from mailraft.node.engine.files.watermark import sync_path
 from mailraft.router.core.ring import slot_ranges

@@ -15,8 +15,8 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from mailraft.cluster.topology.leaders import spread_leaders
-from mailraft.cluster.topology.zones import Node, Topology
+from mailraft.cluster.control.topology.leaders import spread_leaders
+from mailraft.cluster.control.topology.zones import Node, Topology
 from mailraft.router.core.ring import Ring
 
 # The nodes of each shard's replicas. The first is the preferred leader.
