@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import mean
 
 from bench.figures import ROOT
-from mailraft.cluster.mailfiles import corpus
+from mailraft.cluster.migrate import corpus
 
 PLACES = (ROOT.parent / "shared" / "corpus", corpus.default_path())
 _FIRST_LINE = b"Received: by compare with number %d\r\n"

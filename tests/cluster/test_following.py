@@ -11,7 +11,7 @@ from tests.cluster.test_local import mailraft
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.local.cluster import LocalCluster
-from mailraft.cluster.mailfiles.corpus import default_path
+from mailraft.cluster.migrate.corpus import default_path
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
 

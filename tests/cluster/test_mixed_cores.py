@@ -7,7 +7,7 @@ import pytest
 
 from both_cores import needs_core
 from mailraft.client import Ack
-from mailraft.cluster.mailfiles.corpus import Corpus, default_path
+from mailraft.cluster.migrate.corpus import Corpus, default_path
 from mailraft.node.engine.store import Store
 
 pytestmark = [needs_core, pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]

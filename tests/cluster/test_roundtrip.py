@@ -16,10 +16,10 @@ import pytest
 from mailraft.client import AsyncClient
 from mailraft.cluster.errors import CorpusError
 from mailraft.cluster.local.cluster import LocalCluster
-from mailraft.cluster.mailfiles.corpus import default_path
-from mailraft.cluster.mailfiles.imports.importer import checked
-from mailraft.cluster.mailfiles.sources.reading import Files
-from mailraft.cluster.mailfiles.sources.source import LeftOut, Message
+from mailraft.cluster.migrate.corpus import default_path
+from mailraft.cluster.migrate.imports.importer import checked
+from mailraft.cluster.migrate.sources.reading import Files
+from mailraft.cluster.migrate.sources.source import LeftOut, Message
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(900)]

@@ -15,7 +15,7 @@ from imapclient import IMAPClient
 from tests.moving.programs import PASSWORD, Dovecot, as_served, dovecot, mutt, run
 from tests.moving.store import Mail, Mails, Store, compare, corpus
 
-from mailraft.cluster.mailfiles import files
+from mailraft.cluster.migrate import files
 
 pytestmark = pytest.mark.timeout(1800)
 

@@ -14,7 +14,7 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from mailraft.cluster.mailfiles.corpus import Corpus, default_path
+from mailraft.cluster.migrate.corpus import Corpus, default_path
 
 INPUTS_DEFAULT = 3_000  # of a target, in `make test`; `make fuzz` asks for more
 INPUT_MAX_BYTES = 256 * 1024

@@ -11,11 +11,11 @@ import typer
 from mailraft.cluster.cli.output import Output, emit, fail, say
 from mailraft.cluster.cli.session import Session, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
-from mailraft.cluster.mailfiles.files import HIDDEN_INDEX_NAME, INDEX_NAME, Format, account_folder
+from mailraft.cluster.migrate.files import HIDDEN_INDEX_NAME, INDEX_NAME, Format, account_folder
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
-    from mailraft.cluster.mailfiles.exports.exporter import Report
+    from mailraft.cluster.migrate.exports.exporter import Report
 
 
 @client_command
@@ -54,7 +54,7 @@ async def export(
 
     Example: mailraft mail export alice backup --format mbox
     """
-    from mailraft.cluster.mailfiles.exports.exporter import Exporter, Report, open_target
+    from mailraft.cluster.migrate.exports.exporter import Exporter, Report, open_target
 
     if every == bool(accounts):
         raise SettingsError("name an account or --all", "mailraft mail export ACCOUNT FOLDER")

@@ -14,12 +14,12 @@ from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.output import Output, emit, fail, say
 from mailraft.cluster.cli.session import Session, client_command
 from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError
-from mailraft.cluster.mailfiles.files import Dialect
+from mailraft.cluster.migrate.files import Dialect
 from mailraft.cluster.progress import progress
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
-    from mailraft.cluster.mailfiles.imports.report import Report
+    from mailraft.cluster.migrate.imports.report import Report
 
 NAMED_MAX = 3  # of files that were passed over for the same reason
 
@@ -87,10 +87,10 @@ async def import_(
 
     Example: mailraft mail import alice Maildir --create
     """
-    from mailraft.cluster.mailfiles.imports.importer import Importer
-    from mailraft.cluster.mailfiles.imports.state import State, state_path
-    from mailraft.cluster.mailfiles.sources.imap import open_server
-    from mailraft.cluster.mailfiles.sources.reading import Files, check_there
+    from mailraft.cluster.migrate.imports.importer import Importer
+    from mailraft.cluster.migrate.imports.state import State, state_path
+    from mailraft.cluster.migrate.sources.imap import open_server
+    from mailraft.cluster.migrate.sources.reading import Files, check_there
 
     if keep_uids and mailbox:
         raise SettingsError("--keep-uids needs a mailbox for each folder", "leave out --mailbox")

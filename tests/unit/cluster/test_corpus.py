@@ -9,8 +9,8 @@ import zstandard
 from examples.demo.delivery import Plan
 
 from mailraft.cluster.errors import CorpusError
-from mailraft.cluster.mailfiles import corpus
-from mailraft.cluster.mailfiles.corpus import Corpus
+from mailraft.cluster.migrate import corpus
+from mailraft.cluster.migrate.corpus import Corpus
 from mailraft.wire.limits import MESSAGE_MAX_BYTES
 
 MESSAGES = {

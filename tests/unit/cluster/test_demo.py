@@ -10,7 +10,7 @@ from examples.demo.readback import Comparison, compare
 from examples.demo.replica import Body
 
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.mailfiles.corpus import Corpus
+from mailraft.cluster.migrate.corpus import Corpus
 
 
 def _sent(name: str, raw: bytes) -> Sent:

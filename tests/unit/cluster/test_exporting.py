@@ -18,9 +18,9 @@ from typer.testing import CliRunner, Result
 from mailraft.client import AsyncClient, MailboxRole, NewMessage
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import FileError, SettingsError
-from mailraft.cluster.mailfiles import files as mailfiles
-from mailraft.cluster.mailfiles.exports.exporter import Exporter, Report, open_target
-from mailraft.cluster.mailfiles.files import HIDDEN_INDEX_NAME, INDEX_NAME, Entry, Format, Index
+from mailraft.cluster.migrate import files as mailfiles
+from mailraft.cluster.migrate.exports.exporter import Exporter, Report, open_target
+from mailraft.cluster.migrate.files import HIDDEN_INDEX_NAME, INDEX_NAME, Entry, Format, Index
 from one_node import OneNode
 
 WHEN = dt.datetime(2010, 3, 2, 10, 11, 12, tzinfo=dt.UTC)

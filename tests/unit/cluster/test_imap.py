@@ -17,10 +17,10 @@ from mailraft.cluster.errors import (
     SettingsError,
     UnreachableError,
 )
-from mailraft.cluster.mailfiles.imports.importer import Importer
-from mailraft.cluster.mailfiles.imports.state import State
-from mailraft.cluster.mailfiles.sources import imap
-from mailraft.cluster.mailfiles.sources.source import Folder, LeftOut, Message
+from mailraft.cluster.migrate.imports.importer import Importer
+from mailraft.cluster.migrate.imports.state import State
+from mailraft.cluster.migrate.sources import imap
+from mailraft.cluster.migrate.sources.source import Folder, LeftOut, Message
 
 MARCH_MS = 1267524672_000
 

@@ -6,8 +6,8 @@ import pytest
 
 from imap_server import PASSWORD, Box, ImapServer, Mail
 from mailraft.cluster.errors import UnreachableError
-from mailraft.cluster.mailfiles.sources import imap, imap_throttling
-from mailraft.cluster.mailfiles.sources.source import LeftOut, Message
+from mailraft.cluster.migrate.sources import imap, imap_throttling
+from mailraft.cluster.migrate.sources.source import LeftOut, Message
 
 THROTTLED = "BAD Request is throttled. Suggested Backoff Time: 9500 milliseconds"
 

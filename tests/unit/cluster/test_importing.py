@@ -18,11 +18,11 @@ from tests.unit.services.test_node import ALICE, BOB, running
 
 from mailraft.client import AsyncClient, MailboxRole
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.mailfiles.files import Format
-from mailraft.cluster.mailfiles.imports.importer import Importer
-from mailraft.cluster.mailfiles.imports.report import Report
-from mailraft.cluster.mailfiles.imports.state import State, state_path
-from mailraft.cluster.mailfiles.sources.reading import Files
+from mailraft.cluster.migrate.files import Format
+from mailraft.cluster.migrate.imports.importer import Importer
+from mailraft.cluster.migrate.imports.report import Report
+from mailraft.cluster.migrate.imports.state import State, state_path
+from mailraft.cluster.migrate.sources.reading import Files
 
 NAME = "118353780{}.M{}P1.host"
 

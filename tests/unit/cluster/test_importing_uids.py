@@ -9,7 +9,7 @@ from tests.unit.cluster.test_reading import boxed, deliver, mail, write
 from tests.unit.services.test_node import ALICE
 
 from mailraft.client import AsyncClient, MessageView, NewMessage, errors
-from mailraft.cluster.mailfiles.imports.state import State
+from mailraft.cluster.migrate.imports.state import State
 
 __all__ = ["client"]
 

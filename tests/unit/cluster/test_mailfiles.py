@@ -20,18 +20,18 @@ from tests.unit.services.test_node import ALICE, BOB, FakeNode, account_in, runn
 from mailbox_audit import audit
 from mailraft.client import AsyncClient, MailboxRole, NewMessage, errors
 from mailraft.cluster.errors import CorpusError, SettingsError
-from mailraft.cluster.mailfiles import files as mailfiles
-from mailraft.cluster.mailfiles.corpus import Corpus, default_path
-from mailraft.cluster.mailfiles.exports.exporter import Exporter, open_target
-from mailraft.cluster.mailfiles.exports.exporter import Report as Exported
-from mailraft.cluster.mailfiles.files import Entry, Format
-from mailraft.cluster.mailfiles.imports import writer as mail_import
-from mailraft.cluster.mailfiles.imports.importer import Importer, checked
-from mailraft.cluster.mailfiles.imports.report import Report
-from mailraft.cluster.mailfiles.imports.state import Done, State
-from mailraft.cluster.mailfiles.sources import maildir, mbox
-from mailraft.cluster.mailfiles.sources.reading import Files
-from mailraft.cluster.mailfiles.sources.source import LeftOut, Message
+from mailraft.cluster.migrate import files as mailfiles
+from mailraft.cluster.migrate.corpus import Corpus, default_path
+from mailraft.cluster.migrate.exports.exporter import Exporter, open_target
+from mailraft.cluster.migrate.exports.exporter import Report as Exported
+from mailraft.cluster.migrate.files import Entry, Format
+from mailraft.cluster.migrate.imports import writer as mail_import
+from mailraft.cluster.migrate.imports.importer import Importer, checked
+from mailraft.cluster.migrate.imports.report import Report
+from mailraft.cluster.migrate.imports.state import Done, State
+from mailraft.cluster.migrate.sources import maildir, mbox
+from mailraft.cluster.migrate.sources.reading import Files
+from mailraft.cluster.migrate.sources.source import LeftOut, Message
 from mailraft.wire.limits import MESSAGE_MAX_BYTES
 from readable import readable_by_others
 

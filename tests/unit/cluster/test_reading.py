@@ -13,10 +13,10 @@ import zstandard
 
 from mailraft.client import MailboxRole
 from mailraft.cluster.errors import CorpusError
-from mailraft.cluster.mailfiles import folders
-from mailraft.cluster.mailfiles.files import Dialect
-from mailraft.cluster.mailfiles.sources.reading import Files
-from mailraft.cluster.mailfiles.sources.source import Folder, LeftOut, Message, Note
+from mailraft.cluster.migrate import folders
+from mailraft.cluster.migrate.files import Dialect
+from mailraft.cluster.migrate.sources.reading import Files
+from mailraft.cluster.migrate.sources.source import Folder, LeftOut, Message, Note
 
 MAX = 1_000_000
 ASCTIME = "From kim@example.net Wed Jul  4 08:30:00 2007"

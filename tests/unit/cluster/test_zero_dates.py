@@ -9,7 +9,7 @@ from tests.unit.cluster.test_importing import client, run
 from tests.unit.services.test_node import ALICE
 
 from mailraft.client import AsyncClient, NewMessage
-from mailraft.cluster.mailfiles.files import write_file
+from mailraft.cluster.migrate.files import write_file
 from node_at_level import node_at_level
 
 __all__ = ["client"]

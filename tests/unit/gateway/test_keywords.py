@@ -8,8 +8,8 @@ from tests.unit.cluster.test_reading import deliver, write
 from tests.unit.services.test_node import ALICE
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.mailfiles.exports.exporter import Exporter, open_target
-from mailraft.cluster.mailfiles.files import Format
+from mailraft.cluster.migrate.exports.exporter import Exporter, open_target
+from mailraft.cluster.migrate.files import Format
 from mailraft.gateway.common.keywords import ATTRIBUTE_PREFIX, ATTRIBUTES_MAX, KeywordSpellings
 
 

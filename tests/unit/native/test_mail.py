@@ -8,7 +8,7 @@ import pytest
 
 import fuzzing
 from both_cores import needs_core
-from mailraft.cluster.mailfiles.corpus import Corpus, default_path
+from mailraft.cluster.migrate.corpus import Corpus, default_path
 from mailraft.node.native.library import core
 from mailraft.node.services.mime.derive import is_complete
 

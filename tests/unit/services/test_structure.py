@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.unit.services.test_node import ALICE, delivery, refusal, running
 from tests.unit.services.test_upload import chunks, header, send
 
-from mailraft.cluster.mailfiles.corpus import Corpus, default_path
+from mailraft.cluster.migrate.corpus import Corpus, default_path
 from mailraft.node.services.mime import parts as mime
 from mailraft.node.services.mime.chunked_bytes import ChunkedBytes
 from mailraft.node.services.reading import structure

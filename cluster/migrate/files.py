@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from mailraft.client.paths import LEVELS_MAX
 from mailraft.cluster import private
-from mailraft.cluster.mailfiles import folders, header, marks
+from mailraft.cluster.migrate import folders, header, marks
 
 if TYPE_CHECKING:
     from mailraft.v1 import mailbox_pb2

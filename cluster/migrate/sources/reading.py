@@ -13,21 +13,21 @@ from pathlib import Path
 from stat import S_ISREG
 
 from mailraft.cluster.errors import CorpusError
-from mailraft.cluster.mailfiles import folders, header, marks
-from mailraft.cluster.mailfiles.corpus import (
+from mailraft.cluster.migrate import folders, header, marks
+from mailraft.cluster.migrate.corpus import (
     LEADS_OUT,
     MESSAGE_SUFFIX,
     PACKED_SUFFIX,
     Corpus,
     leads_out,
 )
-from mailraft.cluster.mailfiles.files import Dialect
-from mailraft.cluster.mailfiles.folders import INBOX
-from mailraft.cluster.mailfiles.sources import apple, exported, kinds, maildir, mbox, saved
-from mailraft.cluster.mailfiles.sources.disk_map import DiskMap
-from mailraft.cluster.mailfiles.sources.exported import Notes
-from mailraft.cluster.mailfiles.sources.maildir import Maildir
-from mailraft.cluster.mailfiles.sources.source import Folder, Found, LeftOut, Message, Note
+from mailraft.cluster.migrate.files import Dialect
+from mailraft.cluster.migrate.folders import INBOX
+from mailraft.cluster.migrate.sources import apple, exported, kinds, maildir, mbox, saved
+from mailraft.cluster.migrate.sources.disk_map import DiskMap
+from mailraft.cluster.migrate.sources.exported import Notes
+from mailraft.cluster.migrate.sources.maildir import Maildir
+from mailraft.cluster.migrate.sources.source import Folder, Found, LeftOut, Message, Note
 
 READS_MAX = 3
 OTHERS_MAX = 3  # files that are named where none is mail

@@ -26,11 +26,11 @@ from mailraft.cluster.errors import (
     SettingsError,
     UnreachableError,
 )
-from mailraft.cluster.mailfiles.folders import INBOX, decoded, role_of
-from mailraft.cluster.mailfiles.marks import keyword_of
-from mailraft.cluster.mailfiles.sources import imap_responses
-from mailraft.cluster.mailfiles.sources.imap_throttling import Backoff, is_temporary
-from mailraft.cluster.mailfiles.sources.source import Folder, LeftOut, Message
+from mailraft.cluster.migrate.folders import INBOX, decoded, role_of
+from mailraft.cluster.migrate.marks import keyword_of
+from mailraft.cluster.migrate.sources import imap_responses
+from mailraft.cluster.migrate.sources.imap_throttling import Backoff, is_temporary
+from mailraft.cluster.migrate.sources.source import Folder, LeftOut, Message
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 T = TypeVar("T")

@@ -10,11 +10,11 @@ from pathlib import Path
 
 from mailraft.client import MailboxRole
 from mailraft.cluster.errors import CorpusError
-from mailraft.cluster.mailfiles.corpus import LEADS_OUT, leads_out
-from mailraft.cluster.mailfiles.files import INFO, Entry, as_delivered, entries_of
-from mailraft.cluster.mailfiles.sources import maildir
-from mailraft.cluster.mailfiles.sources.disk_map import DiskMap
-from mailraft.cluster.mailfiles.sources.source import Folder, LeftOut, Message
+from mailraft.cluster.migrate.corpus import LEADS_OUT, leads_out
+from mailraft.cluster.migrate.files import INFO, Entry, as_delivered, entries_of
+from mailraft.cluster.migrate.sources import maildir
+from mailraft.cluster.migrate.sources.disk_map import DiskMap
+from mailraft.cluster.migrate.sources.source import Folder, LeftOut, Message
 
 NAMES = ("index.jsonl", ".index.jsonl")
 

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.mailfiles.imports.report import Report
-from mailraft.cluster.mailfiles.imports.state import State
+from mailraft.cluster.migrate.imports.report import Report
+from mailraft.cluster.migrate.imports.state import State
 from mailraft.v1 import message_pb2
 
 IDS_MAX = 200  # in a call: a node answers nobody else meanwhile

@@ -11,9 +11,9 @@ from itertools import groupby
 
 from mailraft.client import NewMessage
 from mailraft.client.ids import request_ids
-from mailraft.cluster.mailfiles.imports.account import Account, uid_in
-from mailraft.cluster.mailfiles.imports.mailboxes import Mailboxes, Place
-from mailraft.cluster.mailfiles.imports.state import Done
+from mailraft.cluster.migrate.imports.account import Account, uid_in
+from mailraft.cluster.migrate.imports.mailboxes import Mailboxes, Place
+from mailraft.cluster.migrate.imports.state import Done
 from mailraft.gateway.common.keywords import KeywordSpellings
 from mailraft.wire import errors
 from mailraft.wire.limits import TARGETS_PER_MESSAGE_MAX

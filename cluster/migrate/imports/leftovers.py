@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from mailraft.cluster.mailfiles.imports.account import Account
-from mailraft.cluster.mailfiles.imports.state import Done
+from mailraft.cluster.migrate.imports.account import Account
+from mailraft.cluster.migrate.imports.state import Done
 from mailraft.v1 import common_pb2
 
 

@@ -9,11 +9,11 @@ from itertools import groupby
 from pathlib import Path
 
 from mailraft.cluster import private
-from mailraft.cluster.mailfiles import files as mailfiles
-from mailraft.cluster.mailfiles.corpus import MESSAGE_SUFFIX
-from mailraft.cluster.mailfiles.exports.target import Target
-from mailraft.cluster.mailfiles.files import Entry
-from mailraft.cluster.mailfiles.sources import maildir
+from mailraft.cluster.migrate import files as mailfiles
+from mailraft.cluster.migrate.corpus import MESSAGE_SUFFIX
+from mailraft.cluster.migrate.exports.target import Target
+from mailraft.cluster.migrate.files import Entry
+from mailraft.cluster.migrate.sources import maildir
 
 KEYWORDS_NAME, UIDS_NAME = "dovecot-keywords", "dovecot-uidlist"
 KEYWORDS_MAX = 26  # a to z

@@ -15,9 +15,9 @@ from email.policy import compat32
 from pathlib import Path, PurePath
 from xml.parsers.expat import ExpatError
 
-from mailraft.cluster.mailfiles.corpus import leads_out
-from mailraft.cluster.mailfiles.folders import decoded
-from mailraft.cluster.mailfiles.sources import saved
+from mailraft.cluster.migrate.corpus import leads_out
+from mailraft.cluster.migrate.folders import decoded
+from mailraft.cluster.migrate.sources import saved
 
 SUFFIX = ".emlx"
 PARTIAL = ".partial"

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from functools import partial
 
 from mailraft.client import MailboxRole
-from mailraft.cluster.mailfiles.files import mailbox_paths
-from mailraft.cluster.mailfiles.folders import INBOX, role_of
-from mailraft.cluster.mailfiles.imports.account import Account
-from mailraft.cluster.mailfiles.sources.source import Folder
+from mailraft.cluster.migrate.files import mailbox_paths
+from mailraft.cluster.migrate.folders import INBOX, role_of
+from mailraft.cluster.migrate.imports.account import Account
+from mailraft.cluster.migrate.sources.source import Folder
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import errors
 from mailraft.wire.limits import MAILBOX_DEPTH_MAX, MAILBOX_NAME_MAX_BYTES, MODSEQ_FLOOR_MAX

@@ -14,7 +14,7 @@ from email.errors import HeaderParseError
 from email.header import decode_header, make_header
 
 from mailraft.client import MailboxRole
-from mailraft.cluster.mailfiles import folders, header
+from mailraft.cluster.migrate import folders, header
 
 LABELS_MAX_CHARS = 64 * 1024
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from mailraft.cluster import private
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.mailfiles.files import (
+from mailraft.cluster.migrate.files import (
     HIDDEN_INDEX_NAME,
     INDEX_NAME,
     Entry,

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from mailraft.cluster import private
-from mailraft.cluster.mailfiles import files as mailfiles
-from mailraft.cluster.mailfiles.exports.target import Target
-from mailraft.cluster.mailfiles.files import HIDDEN_INDEX_NAME, MBOX_SUFFIX, Entry
+from mailraft.cluster.migrate import files as mailfiles
+from mailraft.cluster.migrate.exports.target import Target
+from mailraft.cluster.migrate.files import HIDDEN_INDEX_NAME, MBOX_SUFFIX, Entry
 
 
 class MboxTarget(Target):

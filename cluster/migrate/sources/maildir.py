@@ -15,11 +15,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from mailraft.cluster.mailfiles import marks
-from mailraft.cluster.mailfiles.corpus import leads_out
-from mailraft.cluster.mailfiles.folders import INBOX, decoded
-from mailraft.cluster.mailfiles.sources import saved
-from mailraft.cluster.mailfiles.sources.disk_map import DiskMap
+from mailraft.cluster.migrate import marks
+from mailraft.cluster.migrate.corpus import leads_out
+from mailraft.cluster.migrate.folders import INBOX, decoded
+from mailraft.cluster.migrate.sources import saved
+from mailraft.cluster.migrate.sources.disk_map import DiskMap
 
 # In this order: a message that is read meanwhile is found in both and not in neither.
 STATES = ("new", "cur")

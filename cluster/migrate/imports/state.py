@@ -14,8 +14,8 @@ from urllib.parse import quote
 
 from mailraft.cluster import private
 from mailraft.cluster.errors import FileError, SettingsError
-from mailraft.cluster.mailfiles.files import NAME_MAX_CHARS
-from mailraft.cluster.mailfiles.sources import maildir
+from mailraft.cluster.migrate.files import NAME_MAX_CHARS
+from mailraft.cluster.migrate.sources import maildir
 from mailraft.wire.limits import MESSAGE_MAX_BYTES, UPLOAD_MAX_BYTES
 
 # target: an account that the mail went to, by the ids of its cluster and its own, since a name can

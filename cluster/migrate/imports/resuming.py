@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 
 from mailraft.client import MessageOrder
-from mailraft.cluster.mailfiles.imports.account import Account, uid_in
-from mailraft.cluster.mailfiles.imports.state import PAGE_SIZE, Done
+from mailraft.cluster.migrate.imports.account import Account, uid_in
+from mailraft.cluster.migrate.imports.state import PAGE_SIZE, Done
 from mailraft.wire import errors, tokens
 
 

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mailraft.cluster.errors import FileError, SettingsError
-from mailraft.cluster.mailfiles.exports.files_target import EmlTarget, MaildirTarget
-from mailraft.cluster.mailfiles.exports.mbox_target import MboxTarget, ThunderbirdTarget
-from mailraft.cluster.mailfiles.exports.target import Target
-from mailraft.cluster.mailfiles.files import INBOX, Entry, Format, mailbox_paths
+from mailraft.cluster.migrate.exports.files_target import EmlTarget, MaildirTarget
+from mailraft.cluster.migrate.exports.mbox_target import MboxTarget, ThunderbirdTarget
+from mailraft.cluster.migrate.exports.target import Target
+from mailraft.cluster.migrate.files import INBOX, Entry, Format, mailbox_paths
 from mailraft.cluster.progress import progress
 from mailraft.wire import errors
 

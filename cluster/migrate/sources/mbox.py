@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from functools import cache, lru_cache
 from typing import BinaryIO
 
-from mailraft.cluster.mailfiles import header
-from mailraft.cluster.mailfiles.files import Dialect, unquoted
+from mailraft.cluster.migrate import header
+from mailraft.cluster.migrate.files import Dialect, unquoted
 from mailraft.wire import dates
 
 OWN_SENDER = b"From MAILER-DAEMON "

@@ -14,14 +14,14 @@ from functools import partial
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.errors import CorpusError
-from mailraft.cluster.mailfiles import header, marks
-from mailraft.cluster.mailfiles.imports import leftovers, resuming
-from mailraft.cluster.mailfiles.imports.account import Account
-from mailraft.cluster.mailfiles.imports.mailboxes import Mailboxes, Place
-from mailraft.cluster.mailfiles.imports.report import Report
-from mailraft.cluster.mailfiles.imports.state import Done, State, earlier_key
-from mailraft.cluster.mailfiles.imports.writer import Arrival, Change, Writer
-from mailraft.cluster.mailfiles.sources.source import Folder, Found, LeftOut, Message, Note, Source
+from mailraft.cluster.migrate import header, marks
+from mailraft.cluster.migrate.imports import leftovers, resuming
+from mailraft.cluster.migrate.imports.account import Account
+from mailraft.cluster.migrate.imports.mailboxes import Mailboxes, Place
+from mailraft.cluster.migrate.imports.report import Report
+from mailraft.cluster.migrate.imports.state import Done, State, earlier_key
+from mailraft.cluster.migrate.imports.writer import Arrival, Change, Writer
+from mailraft.cluster.migrate.sources.source import Folder, Found, LeftOut, Message, Note, Source
 from mailraft.cluster.progress import Progress
 
 # What is read before something is sent.
