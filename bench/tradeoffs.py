@@ -26,7 +26,7 @@ from bench import figures
 from bench.harness import Work, percentile, run
 from mailraft.client import Ack, AsyncClient, Consistency, MailraftError
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops.operator import Operator
 from mailraft.v1 import admin_pb2
 
 OPTIONS = LocalOptions(shards=1)

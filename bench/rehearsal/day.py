@@ -25,8 +25,8 @@ from bench.rehearsal.clients import Call, Clients
 from bench.rehearsal.watcher import Look, Watcher, groups, present
 from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.operate.checks import Checks
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops.checks import Checks
+from mailraft.cluster.ops.operator import Operator
 from mailraft.v1 import job_pb2
 from mailraft.wire import errors
 

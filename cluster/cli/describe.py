@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mailraft.cluster.operate.status import ClusterStatus
+from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.node.recovery.forcing import history_of
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 

@@ -27,8 +27,8 @@ from mailraft.cluster.progress import steps
 
 if TYPE_CHECKING:
     from mailraft.client import AsyncClient
-    from mailraft.cluster.operate.operator import Operator
-    from mailraft.cluster.operate.status import ClusterStatus
+    from mailraft.cluster.ops.operator import Operator
+    from mailraft.cluster.ops.status import ClusterStatus
     from mailraft.v1 import job_pb2
 
 JOB_DEADLINE_S = 3600.0
@@ -105,7 +105,7 @@ class Session:
 
     @cached_property
     def operator(self) -> Operator:
-        from mailraft.cluster.operate.operator import Operator
+        from mailraft.cluster.ops.operator import Operator
 
         made = Operator(self.reached.target, self.reached.credentials)
         self._opened.push_async_exit(made)
@@ -113,7 +113,7 @@ class Session:
 
     async def status(self) -> ClusterStatus:
         """As the leader of the meta group tells it."""
-        from mailraft.cluster.operate.status import ClusterStatus
+        from mailraft.cluster.ops.status import ClusterStatus
 
         return ClusterStatus(await self.operator.status())
 

@@ -38,8 +38,8 @@ from mailraft.cluster.errors import (
 )
 from mailraft.cluster.local import ports, runfile
 from mailraft.cluster.local.child import Child
-from mailraft.cluster.operate.nodes import ROUTER, Nodes, leaders
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops.nodes import ROUTER, Nodes, leaders
+from mailraft.cluster.ops.operator import Operator
 from mailraft.cluster.process import settings
 from mailraft.cluster.process.log_level import LogLevel
 from mailraft.router.core.ring import WEIGHT_SHARE_MILLI

@@ -1,7 +1,7 @@
 """RecoveryService: lists what is left of groups that lost their majority, and lets one copy go on
 alone: the replica here, or one that was set aside.
 
-Nothing here decides: an operator does, with the answers of all nodes (cluster/operate/recovery.py).
+Nothing here decides: an operator does, with the answers of all nodes (cluster/ops/recovery.py).
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from tests.faults.armed import ArmedChild
 import dashboard
 from mailraft.cluster.local import ports
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops.operator import Operator
 from mailraft.wire import errors
 
 RULES = Path(__file__).parents[2] / "deploy/observability/alerts.yml"

@@ -3,7 +3,7 @@
 import pytest
 
 from mailraft.cluster.local.cluster import LocalCluster
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops.operator import Operator
 
 pytestmark = pytest.mark.timeout(180)
 

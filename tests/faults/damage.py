@@ -15,7 +15,7 @@ from mailraft.client.options import ReadArgs
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.local.child import Child
 from mailraft.cluster.local.cluster import LocalCluster
-from mailraft.cluster.operate.checks import Checks, NodeScrubbed
+from mailraft.cluster.ops.checks import Checks, NodeScrubbed
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.files.scrub_files import SETTLED_S

@@ -17,7 +17,7 @@ from tests.faults.load import Load
 from tests.faults.rows import judge
 
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops.operator import Operator
 from mailraft.v1 import cluster_pb2, job_pb2
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]

@@ -21,7 +21,7 @@ from hostile_storm import DELIVER, Storm, Targets
 from mailraft.cluster.certs import authority
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.operate.checks import Checks
+from mailraft.cluster.ops.checks import Checks
 from mailraft.wire import limits
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server.access import Role

@@ -14,7 +14,7 @@ from tests.faults.rows import judge
 
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.operate.nodes import leaders
+from mailraft.cluster.ops.nodes import leaders
 from mailraft.node.engine.files import quarantine
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]

@@ -18,7 +18,7 @@ from tests.faults.rows import ROWS
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops.operator import Operator
 from mailraft.node.consensus.compaction import CompactionLimits
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]

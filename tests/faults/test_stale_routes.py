@@ -12,7 +12,7 @@ from tests.faults.rows import ROWS
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops.operator import Operator
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.v1 import common_pb2, message_service_pb2
 

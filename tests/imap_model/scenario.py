@@ -11,7 +11,7 @@ from tests.imap_model.client import Client, expand, flags_in, number_after
 from tests.imap_model.model import DELETED, Flags, Mailbox, Membership, Message, Report, stored
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole
-from mailraft.cluster.operate.rename import Renaming
+from mailraft.cluster.ops.rename import Renaming
 from mailraft.v1.common_pb2 import UidSet
 
 MAILBOXES = ("INBOX", "Work", "Lists")

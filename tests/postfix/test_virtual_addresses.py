@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from mailraft.client import AsyncClient, MailboxRole
-from mailraft.cluster.operate.alias_table import delete_alias, set_alias
+from mailraft.cluster.ops.alias_table import delete_alias, set_alias
 from mailraft.wire import passwords
 from postfix_instance import Postfix
 

@@ -16,8 +16,8 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.local import ports
 from mailraft.cluster.local.child import Child
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from mailraft.cluster.operate import recovery
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops import recovery
+from mailraft.cluster.ops.operator import Operator
 from mailraft.node.common.interfaces import node_of
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors

@@ -28,7 +28,7 @@ from tests.upgrade.versions import (
 )
 
 from mailraft.cluster.local.cluster import LocalOptions
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops.operator import Operator
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.credentials import open_channel

@@ -20,7 +20,7 @@ from mailraft.wire.limits import PAGE_SIZE_MAX
 
 if TYPE_CHECKING:
     from mailraft.client import AsyncClient
-    from mailraft.cluster.operate.alias_references import AliasChange
+    from mailraft.cluster.ops.alias_references import AliasChange
     from mailraft.v1 import account_pb2
 
 app = typer.Typer(
@@ -155,7 +155,7 @@ async def rename(
 
     Example: mailraft account rename alice alice.miller
     """
-    from mailraft.cluster.operate.rename import Renaming
+    from mailraft.cluster.ops.rename import Renaming
 
     count = (await it.client.get_account(account)).usage.messages
     operator = await _client_for_passwords(it, account)

@@ -37,7 +37,7 @@ async def set_(
 
     Example: mailraft alias set info@example.org alice bob
     """
-    from mailraft.cluster.operate import alias_table
+    from mailraft.cluster.ops import alias_table
 
     name = await alias_table.set_alias(it.client, alias, targets, force=force)
     it.tell(f"{name} → {' '.join(targets)}", {"alias": name, "targets": targets})
@@ -55,7 +55,7 @@ async def list_aliases(
 
     Example: mailraft alias list alice
     """
-    from mailraft.cluster.operate import alias_table
+    from mailraft.cluster.ops import alias_table
 
     found = await alias_table.list_aliases(it.client, account)
     described = [{"alias": name, "targets": targets} for name, targets in found]
@@ -69,7 +69,7 @@ async def delete_alias(it: Session, alias: AliasArgument, dry_run: DryRunOption 
 
     Example: mailraft alias delete info@example.org
     """
-    from mailraft.cluster.operate import alias_table
+    from mailraft.cluster.ops import alias_table
 
     name, targets = await alias_table.delete_alias(it.client, alias, dry_run=dry_run)
     it.tell(f"deleted {name}", {"alias": name, "targets": targets}, dry=dry_run)

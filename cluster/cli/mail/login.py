@@ -92,8 +92,8 @@ async def import_(
 
     Example: mailraft account import /etc/dovecot/users --create
     """
-    from mailraft.cluster.operate import passwd_file
-    from mailraft.cluster.operate.account_import import AccountImport
+    from mailraft.cluster.ops import passwd_file
+    from mailraft.cluster.ops.account_import import AccountImport
 
     entries = passwd_file.parse(file.read_bytes())
     report = await AccountImport(it.client, create=create, dry_run=dry_run).run(entries)

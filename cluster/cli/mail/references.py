@@ -12,7 +12,7 @@ from mailraft.cluster.cli.session import Session
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
-    from mailraft.cluster.operate.alias_references import AliasChange, AliasReferences
+    from mailraft.cluster.ops.alias_references import AliasChange, AliasReferences
 
 DomainsOption = Annotated[
     list[str] | None,
@@ -26,7 +26,7 @@ DomainsOption = Annotated[
 
 async def load(it: Session, domains: Iterable[str] = ()) -> AliasReferences:
     """Read all targets. A certificate that is limited to some accounts may not list them."""
-    from mailraft.cluster.operate.alias_references import AliasReferences
+    from mailraft.cluster.ops.alias_references import AliasReferences
 
     try:
         return await AliasReferences.load(it.client, domains)
@@ -40,7 +40,7 @@ async def load(it: Session, domains: Iterable[str] = ()) -> AliasReferences:
 
 async def load_for_warnings(it: Session) -> AliasReferences:
     """Read all targets if possible. A warning must not make a command depend on every shard."""
-    from mailraft.cluster.operate.alias_references import AliasReferences
+    from mailraft.cluster.ops.alias_references import AliasReferences
 
     try:
         return await load(it)

@@ -14,7 +14,7 @@ from mailraft.cluster.cli.session import DryRunOption, Session, admin_command
 from mailraft.cluster.errors import ClusterError, SettingsError
 
 if TYPE_CHECKING:
-    from mailraft.cluster.operate.bundle import Bundle
+    from mailraft.cluster.ops.bundle import Bundle
 
 app = typer.Typer(help="For support: bundle.", no_args_is_help=True, rich_markup_mode=None)
 ASK_S_MAX = 10.0
@@ -90,9 +90,9 @@ async def bundle(
 async def _collected(
     it: Session, redact: bool, configs: list[Path] | None, logs: list[Path] | None
 ) -> Bundle:
-    from mailraft.cluster.operate import bundle as making
-    from mailraft.cluster.operate.bundle import Bundle
-    from mailraft.cluster.operate.redaction import Redactor
+    from mailraft.cluster.ops import bundle as making
+    from mailraft.cluster.ops.bundle import Bundle
+    from mailraft.cluster.ops.redaction import Redactor
 
     local = configs is None and logs is None
     if configs is None:
@@ -121,8 +121,8 @@ async def _asked(connection: Connection) -> dict[str, Any]:
     from google.protobuf.json_format import MessageToDict
 
     from mailraft.cluster.cli import describe
-    from mailraft.cluster.operate.operator import Operator
-    from mailraft.cluster.operate.status import ClusterStatus
+    from mailraft.cluster.ops.operator import Operator
+    from mailraft.cluster.ops.status import ClusterStatus
     from mailraft.wire import errors
 
     answers: dict[str, Any] = {}
@@ -178,7 +178,7 @@ def _hosts(cluster_map: Any) -> dict[str, str]:
 
 
 def _audit_of(config: Path) -> Path | None:
-    from mailraft.cluster.operate.bundle import audit_file_of
+    from mailraft.cluster.ops.bundle import audit_file_of
 
     try:
         return audit_file_of(config)
@@ -188,8 +188,8 @@ def _audit_of(config: Path) -> Path | None:
 
 async def _metrics(configs: list[Path]) -> dict[str, str | None]:
     """Pages of the processes with these settings."""
-    from mailraft.cluster.operate.bundle import name_of
-    from mailraft.cluster.operate.metrics import page_of
+    from mailraft.cluster.ops.bundle import name_of
+    from mailraft.cluster.ops.metrics import page_of
     from mailraft.cluster.process import settings
 
     found: dict[str, str | None] = {}

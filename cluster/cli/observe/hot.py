@@ -10,7 +10,7 @@ import typer
 
 from mailraft.cluster.cli.session import Session, admin_command
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.operate.nodes import ASK_S_MAX, Nodes
+from mailraft.cluster.ops.nodes import ASK_S_MAX, Nodes
 from mailraft.internal.v1 import inspect_service_pb2, inspect_service_pb2_grpc
 
 COUNT_MAX = 100

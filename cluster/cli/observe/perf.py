@@ -39,7 +39,7 @@ async def check_perf(
 
     Example: mailraft check perf --folder /var/lib/mailraft
     """
-    from mailraft.cluster.operate import perf
+    from mailraft.cluster.ops import perf
 
     if folder is not None:
         found = perf.check_folder(folder)

@@ -10,8 +10,8 @@ from mailraft.cluster.cli import describe
 from mailraft.cluster.cli.output import Output, OutputOption, tell
 from mailraft.cluster.cli.session import Session, admin_command
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.operate.status import ClusterStatus
-from mailraft.cluster.operate.status import cluster_status as status_of
+from mailraft.cluster.ops.status import ClusterStatus
+from mailraft.cluster.ops.status import cluster_status as status_of
 
 cluster = typer.Typer(help="The cluster: status.", no_args_is_help=True, rich_markup_mode=None)
 alarm = typer.Typer(help="Alarms: list.", no_args_is_help=True, rich_markup_mode=None)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from mailraft.cluster.cli.observe.top_view import Moment
-    from mailraft.cluster.operate.metrics import Scrape
+    from mailraft.cluster.ops.metrics import Scrape
 
 INTERVAL_MIN_S = 0.5
 PICTURE_COLUMNS = 96
@@ -78,7 +78,7 @@ async def _watch(
     from rich.live import Live
 
     from mailraft.cluster.cli.observe import top_view
-    from mailraft.cluster.operate.metrics import scrape_all
+    from mailraft.cluster.ops.metrics import scrape_all
 
     connection = it.connection  # without a cluster it ends here
     before = await scrape_all(metrics.values())
@@ -101,9 +101,9 @@ async def _look(
     connection: Connection, metrics: dict[str, str], before: dict[str, Scrape]
 ) -> tuple[Moment, dict[str, Scrape]]:
     from mailraft.cluster.cli.observe.top_view import Moment
-    from mailraft.cluster.operate.metrics import Between, Scrape, scrape_all
-    from mailraft.cluster.operate.operator import Operator
-    from mailraft.cluster.operate.status import cluster_status
+    from mailraft.cluster.ops.metrics import Between, Scrape, scrape_all
+    from mailraft.cluster.ops.operator import Operator
+    from mailraft.cluster.ops.status import cluster_status
     from mailraft.wire import errors
 
     cluster, after = await asyncio.gather(

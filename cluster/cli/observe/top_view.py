@@ -12,8 +12,8 @@ from rich.text import Text
 
 from mailraft.cluster.cli import describe
 from mailraft.cluster.cli.output import printable
-from mailraft.cluster.operate.metrics import Between
-from mailraft.cluster.operate.status import ClusterStatus
+from mailraft.cluster.ops.metrics import Between
+from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
 # Of many shards those that need looking at come first; the others are counted.

@@ -12,7 +12,7 @@ from mailraft.cluster.cli.session import Session, admin_command
 from mailraft.cluster.errors import ExitCode
 
 if TYPE_CHECKING:
-    from mailraft.cluster.operate.checks import Checks, NodeScrubbed
+    from mailraft.cluster.ops.checks import Checks, NodeScrubbed
 
 app = typer.Typer(
     help="Look for what is wrong: health, perf, hash, blobs, repair.",
@@ -92,7 +92,7 @@ async def check_repair(
 
 
 async def _checks(it: Session) -> Checks:
-    from mailraft.cluster.operate.checks import Checks
+    from mailraft.cluster.ops.checks import Checks
 
     return Checks(await it.client.cluster_map(), it.connection.credentials)
 

@@ -15,7 +15,7 @@ from mailraft.cluster.cli.session import (
     TimeoutOption,
     admin_command,
 )
-from mailraft.cluster.operate.status import ClusterStatus
+from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import job_pb2
 from mailraft.wire import errors
 

@@ -18,7 +18,7 @@ from mailraft.cluster.cli.session import (
 )
 from mailraft.cluster.control.topology import placement
 from mailraft.cluster.control.topology.zones import Node, PlacementError
-from mailraft.cluster.operate.status import ClusterStatus
+from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import admin_pb2, job_pb2
 
 app = typer.Typer(

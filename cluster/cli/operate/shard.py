@@ -19,7 +19,7 @@ from mailraft.cluster.cli.session import (
     admin_command,
 )
 from mailraft.cluster.errors import ExitCode, NotReadyError
-from mailraft.cluster.operate.status import ClusterStatus, NoSuchThingError
+from mailraft.cluster.ops.status import ClusterStatus, NoSuchThingError
 from mailraft.v1 import cluster_pb2, job_pb2
 
 app = typer.Typer(

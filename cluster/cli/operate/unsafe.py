@@ -14,8 +14,8 @@ from mailraft.cluster.cli import describe
 from mailraft.cluster.cli.output import Output, say
 from mailraft.cluster.cli.session import DryRunOption, Session, admin_command, shard_number
 from mailraft.cluster.errors import NotConfirmedError
-from mailraft.cluster.operate import recovery
-from mailraft.cluster.operate.recovery import Lost, Plan, condition
+from mailraft.cluster.ops import recovery
+from mailraft.cluster.ops.recovery import Lost, Plan, condition
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import node_of
 from mailraft.v1 import job_pb2

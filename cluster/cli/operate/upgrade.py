@@ -6,7 +6,7 @@ import typer
 
 from mailraft.cluster.cli.session import DryRunOption, Session, YesOption, admin_command
 from mailraft.cluster.errors import ClusterError, ExitCode
-from mailraft.cluster.operate import versions
+from mailraft.cluster.ops import versions
 from mailraft.wire import errors, feature_levels
 
 app = typer.Typer(

@@ -12,7 +12,7 @@ from typer.testing import CliRunner, Result
 from mailraft.client import Client, errors
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.operate import passwd_file
+from mailraft.cluster.ops import passwd_file
 from mailraft.gateway.common.directory import FORWARD_ATTRIBUTE
 from mailraft.wire import passwords
 from served_node import served

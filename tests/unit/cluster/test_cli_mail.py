@@ -18,7 +18,7 @@ from mailraft.cluster.cli import app
 from mailraft.cluster.cli.mail import change
 from mailraft.cluster.cli.mail.mailbox import complete
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.operate.rename import Renaming
+from mailraft.cluster.ops.rename import Renaming
 from served_node import served
 
 BOB, CAROL = "Bob <bob@example.org>", "Carol <carol@example.org>"

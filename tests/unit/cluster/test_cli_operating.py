@@ -17,7 +17,7 @@ from mailraft.cluster.control.meta.settings import DEFAULTS
 from mailraft.cluster.control.overview import overview
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.operate.status import ClusterStatus
+from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 from mailraft.wire import errors
 from seen_cluster import GIB, seen, silent
@@ -141,7 +141,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     made = FakeCluster()
     monkeypatch.setattr("mailraft.cluster.cli.reach.check", lambda *_: None)  # nobody listens
     for module in ("operator", "status"):
-        monkeypatch.setattr(f"mailraft.cluster.operate.{module}.Operator", made)
+        monkeypatch.setattr(f"mailraft.cluster.ops.{module}.Operator", made)
     return made
 
 

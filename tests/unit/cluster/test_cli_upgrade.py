@@ -67,7 +67,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     made = FakeCluster(4, 4, 3)
     monkeypatch.setattr("mailraft.cluster.cli.reach.check", lambda *_: None)  # nobody listens
     for module in ("operator", "status"):
-        monkeypatch.setattr(f"mailraft.cluster.operate.{module}.Operator", made)
+        monkeypatch.setattr(f"mailraft.cluster.ops.{module}.Operator", made)
     return made
 
 

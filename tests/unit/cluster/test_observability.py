@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 import dashboard
 import metrics_page
 from mailraft.client import AsyncClient, Consistency, errors, metrics
-from mailraft.cluster.operate.metrics import Between, Scrape, parse
+from mailraft.cluster.ops.metrics import Between, Scrape, parse
 from mailraft.router.server import service
 from mailraft.wire.credentials import Insecure
 from three_nodes import Nodes, all_up, until

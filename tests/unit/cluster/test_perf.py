@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from mailraft.cluster.cli import app
-from mailraft.cluster.operate import perf
+from mailraft.cluster.ops import perf
 from mailraft.internal.v1 import inspect_service_pb2 as pb
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure

@@ -14,8 +14,8 @@ from mailraft.cluster.certs import authority
 from mailraft.cluster.cli import app, reach
 from mailraft.cluster.errors import CertificateError, ExitCode, UnreachableError
 from mailraft.cluster.local import ports
-from mailraft.cluster.operate import status
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops import status
+from mailraft.cluster.ops.operator import Operator
 from mailraft.wire import credentials, errors
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 

@@ -18,8 +18,8 @@ from mailraft.cluster.cli import app
 from mailraft.cluster.cli.observe import top_view
 from mailraft.cluster.cli.observe.top_view import Moment, drawn
 from mailraft.cluster.control.overview import overview
-from mailraft.cluster.operate.metrics import Between, Scrape, parse, scrape
-from mailraft.cluster.operate.status import ClusterStatus
+from mailraft.cluster.ops.metrics import Between, Scrape, parse, scrape
+from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.cluster.process.probes import Probes
 from mailraft.v1 import job_pb2
 from mailraft.wire.credentials import Insecure
@@ -114,7 +114,7 @@ async def test_it_reads_metrics_over_http(metrics_port: str) -> None:
 
 async def test_a_page_without_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """Is read no further than a limit."""
-    monkeypatch.setattr("mailraft.cluster.operate.metrics.PAGE_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr("mailraft.cluster.ops.metrics.PAGE_BYTES_MAX", 1_000_000)
 
     async def flood(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

@@ -7,7 +7,7 @@ import pytest
 from mailraft.cluster.cli import describe
 from mailraft.cluster.control.overview import CLOCK_OFF_MS_MAX, overview
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.operate.status import ClusterStatus, NoSuchThingError
+from mailraft.cluster.ops.status import ClusterStatus, NoSuchThingError
 from mailraft.v1 import admin_pb2, cluster_pb2
 from seen_cluster import GIB, SHARDS, seen, silent
 

@@ -9,7 +9,7 @@ import pytest
 
 from doors import open_door
 from mailraft.client import AsyncClient, errors
-from mailraft.cluster.operate import alias_table
+from mailraft.cluster.ops import alias_table
 from mailraft.gateway.common import name_index
 from mailraft.gateway.common.address_syntax import Address, fold
 from mailraft.gateway.common.addresses import Addresses, AliasLoopError, LeadsElsewhereError

@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 
 from backed_up_shard import CLUSTER, GROUP, BackedUpShard
 from mailraft.cluster.backup.restoring.account import account_at
-from mailraft.cluster.operate import recovery as planning
+from mailraft.cluster.ops import recovery as planning
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import (
     AppendEntries,

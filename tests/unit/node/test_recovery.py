@@ -7,7 +7,7 @@ import pytest
 from mailraft.cluster.control.meta.machine import EPOCHS_LOST_MAX, NODES_LOST_MAX
 from mailraft.cluster.control.observed import Record, RecordForced
 from mailraft.cluster.control.plan import plan as next_actions
-from mailraft.cluster.operate.recovery import Lost, NoSuchCopyError, condition, plan
+from mailraft.cluster.ops.recovery import Lost, NoSuchCopyError, condition, plan
 from mailraft.internal.v1 import meta_pb2, raft_pb2
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import META_GROUP, replica_id

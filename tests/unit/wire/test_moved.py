@@ -5,7 +5,7 @@ import sys
 import pytest
 
 MOVED = {
-    "mailraft.cluster.operator": "mailraft.cluster.operate.operator",
+    "mailraft.cluster.operator": "mailraft.cluster.ops.operator",
     "mailraft.cluster.mapfile": "mailraft.cluster.control.topology.mapfile",
     "mailraft.cluster.backup.store": "mailraft.cluster.backup.format.store",
     "mailraft.wire.guard": "mailraft.wire.server.interceptor",

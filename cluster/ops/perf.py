@@ -17,7 +17,7 @@ from uuid import uuid4
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.operate.nodes import Nodes
+from mailraft.cluster.ops.nodes import Nodes
 from mailraft.internal.v1 import inspect_service_pb2 as pb
 from mailraft.internal.v1 import inspect_service_pb2_grpc
 from mailraft.node.admin.inspect import synced_writes_us

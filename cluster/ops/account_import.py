@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from mailraft.client import AsyncClient, Consistency
-from mailraft.cluster.operate.passwd_file import Entry
+from mailraft.cluster.ops.passwd_file import Entry
 from mailraft.wire import errors, feature_levels, limits, passwords
 
 # These errors concern one line. Any other, such as an unreachable cluster, ends the import.

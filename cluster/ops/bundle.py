@@ -20,7 +20,7 @@ from typing import Any
 
 from mailraft.cluster import private
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.operate.redaction import Redactor
+from mailraft.cluster.ops.redaction import Redactor
 from mailraft.cluster.process import settings
 from mailraft.wire.server.slow_log import EVENT
 

@@ -17,8 +17,8 @@ from dataclasses import dataclass, replace
 import grpc
 
 from mailraft.cluster.errors import ClusterError, ExitCode
-from mailraft.cluster.operate.nodes import ASK_S_MAX, Nodes
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops.nodes import ASK_S_MAX, Nodes
+from mailraft.cluster.ops.operator import Operator
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.internal.v1 import recovery_service_pb2_grpc
 from mailraft.node.common.interfaces import META_GROUP, GroupId, ReplicaId, node_of

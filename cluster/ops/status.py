@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from functools import cached_property
 
 from mailraft.cluster.errors import ClusterError, ExitCode
-from mailraft.cluster.operate.nodes import Nodes, leaders
-from mailraft.cluster.operate.operator import Operator
+from mailraft.cluster.ops.nodes import Nodes, leaders
+from mailraft.cluster.ops.operator import Operator
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 import grpc
 
-from mailraft.cluster.operate.nodes import ASK_S_MAX, Nodes
+from mailraft.cluster.ops.nodes import ASK_S_MAX, Nodes
 from mailraft.internal.v1 import audit_service_pb2, audit_service_pb2_grpc, record_pb2
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.node.peers.agreement import Digests, compare

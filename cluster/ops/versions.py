@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from mailraft.cluster.operate.status import ClusterStatus
+from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import feature_levels
 

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from mailraft.client import AsyncClient, Consistency, MailboxRole, NewMessage
 from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.errors import ClusterError
-from mailraft.cluster.operate.alias_references import AliasChange
+from mailraft.cluster.ops.alias_references import AliasChange
 from mailraft.cluster.progress import Progress
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import errors
