@@ -25,7 +25,6 @@ from typing import Self
 
 from mailraft.client import AsyncClient
 from mailraft.cluster import private
-from mailraft.cluster.certs import authority
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.control.topology.maps import FILE_NAME
@@ -38,6 +37,7 @@ from mailraft.cluster.errors import (
 )
 from mailraft.cluster.local import ports, runfile
 from mailraft.cluster.local.child import Child
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.nodes import ROUTER, Nodes, leaders
 from mailraft.cluster.ops.operator import Operator
 from mailraft.cluster.process import settings

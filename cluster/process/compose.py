@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import structlog
 
-from mailraft.cluster.certs import authority
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import ClusterError, ExitCode, ListenError, SettingsError
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import logs
 from mailraft.cluster.process.settings import (
     GatewaySettings,

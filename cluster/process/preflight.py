@@ -17,10 +17,10 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import NameOID
 
-from mailraft.cluster.certs import authority
 from mailraft.cluster.control.topology import mapfile, maps
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.errors import ClusterError, SettingsError
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import compose
 from mailraft.cluster.process.settings import (
     ENV_PREFIX,

@@ -25,11 +25,11 @@ from guarded import CLI, Ended, GuardedChild, Starter, Traps, command
 from hostile_calls import Filling, send, send_instead, send_within
 from hostile_files import Case, data_cases, in_log, run, text_cases, value_cases
 from mailraft.client.ids import request_ids
-from mailraft.cluster.certs import authority
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.local import ports
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import settings
 from mailraft.internal.v1 import peer_service_pb2_grpc, raft_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, replica_id

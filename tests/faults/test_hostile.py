@@ -18,9 +18,9 @@ from tests.faults.rows import note
 import fuzzing
 import hostile_ports
 from hostile_storm import DELIVER, Storm, Targets
-from mailraft.cluster.certs import authority
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.checks import Checks
 from mailraft.wire import limits
 from mailraft.wire.credentials import Credentials, open_channel

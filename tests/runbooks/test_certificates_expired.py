@@ -9,7 +9,7 @@ import pytest
 from tests.runbooks.conftest import Site
 from tests.runbooks.mailing import check, delivered, more
 
-from mailraft.cluster.certs import authority
+from mailraft.cluster.ops.certs import authority
 from mailraft.wire.server.access import role_of
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]

@@ -15,8 +15,8 @@ from google.protobuf import message_factory
 from hostile_calls import Filling
 from mailraft.client import AsyncClient
 from mailraft.client.ids import request_ids
-from mailraft.cluster.certs import authority
 from mailraft.cluster.errors import CertificateError
+from mailraft.cluster.ops.certs import authority
 from mailraft.v1 import account_pb2, batch_pb2, change_pb2, delivery_pb2, error_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials, open_channel

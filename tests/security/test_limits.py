@@ -20,8 +20,8 @@ import pytest_asyncio
 from hostile_ports import HTTP2_PREFACE, tls
 from mailraft.client import AsyncClient
 from mailraft.client.ids import request_ids
-from mailraft.cluster.certs import authority
 from mailraft.cluster.control.topology.addresses import split_address
+from mailraft.cluster.ops.certs import authority
 from mailraft.v1 import account_pb2, batch_pb2, blob_pb2, change_pb2, delivery_pb2
 from mailraft.wire import credentials, errors, limits
 from mailraft.wire.credentials import Credentials, open_channel

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from mailraft.cluster.certs import authority
+from mailraft.cluster.ops.certs import authority
 from mailraft.v1 import account_pb2, batch_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials, open_channel

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from mailraft.cluster.certs import authority
+from mailraft.cluster.ops.certs import authority
 from mailraft.v1 import batch_pb2, message_service_pb2, tunnel_pb2, tunnel_pb2_grpc
 from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials, open_channel

@@ -22,7 +22,7 @@ import fuzzing
 import hostile_calls
 import hostile_ports
 from hostile_calls import Filling
-from mailraft.cluster.certs import authority
+from mailraft.cluster.ops.certs import authority
 from mailraft.internal.v1 import raft_pb2
 from mailraft.v1 import delivery_pb2
 from mailraft.wire import limits

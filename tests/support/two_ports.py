@@ -19,10 +19,10 @@ from prometheus_client import CollectorRegistry
 
 import mailraft.internal.v1
 import mailraft.v1
-from mailraft.cluster.certs import authority
 from mailraft.cluster.control.member import Member
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.cluster.ops.certs import authority
 from mailraft.node.server import NodeOptions
 from mailraft.router.server import service
 from mailraft.v1 import cluster_pb2

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.certs import authority
-from mailraft.cluster.certs.authority import Step
 from mailraft.cluster.cli.output import Output, OutputOption, emit, guarded, tell
+from mailraft.cluster.ops.certs import authority
+from mailraft.cluster.ops.certs.authority import Step
 from mailraft.wire.server.access import Role
 
 app = typer.Typer(

@@ -14,7 +14,7 @@ import pytest
 from tests.unit.client.test_calls import FakeStore, serving
 
 from mailraft.client import AsyncClient, Client, errors
-from mailraft.cluster.certs import authority
+from mailraft.cluster.ops.certs import authority
 from mailraft.wire.credentials import Credentials
 
 DEADLINE_S = 30.0

@@ -11,8 +11,8 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from mailraft.cluster.certs import authority
 from mailraft.cluster.errors import CertificateError
+from mailraft.cluster.ops.certs import authority
 from mailraft.wire.server.access import Role
 
 NAMES = authority.names_of([1])

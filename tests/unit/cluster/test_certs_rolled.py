@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from mailraft.cluster.certs import authority
-from mailraft.cluster.certs.authority import Step
 from mailraft.cluster.errors import CertificateError
+from mailraft.cluster.ops.certs import authority
+from mailraft.cluster.ops.certs.authority import Step
 from mailraft.wire.server.access import Role
 
 

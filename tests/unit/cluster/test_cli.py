@@ -12,13 +12,13 @@ import typer
 from typer.testing import CliRunner, Result
 
 from mailraft.cluster import cli
-from mailraft.cluster.certs import authority
 from mailraft.cluster.cli import app, output
 from mailraft.cluster.cli.connect import find
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import CertificateError, CorpusError, ExitCode
 from mailraft.cluster.local import ports, runfile
 from mailraft.cluster.local.runfile import RunFile, RunningProcess
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import logs
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.server.access import Role

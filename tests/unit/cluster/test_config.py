@@ -12,11 +12,11 @@ import pytest
 from pydantic import SecretStr
 from typer.testing import CliRunner, Result
 
-from mailraft.cluster.certs import authority
 from mailraft.cluster.cli import app
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import FILE_NAME
 from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import preflight, settings
 from mailraft.cluster.process.settings import RouterSettings
 from mailraft.v1 import cluster_pb2

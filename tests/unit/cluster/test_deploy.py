@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import gen_docs
-from mailraft.cluster.certs import authority
 from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import probes
 from mailraft.cluster.process.compose import STOP_MARGIN_S
 from mailraft.cluster.process.settings import GatewaySettings, NodeSettings, RouterSettings, load

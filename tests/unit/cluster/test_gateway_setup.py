@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from mailraft.cluster.certs import authority
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import compose, preflight, settings
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.wire.server.access import Role

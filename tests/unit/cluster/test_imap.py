@@ -10,7 +10,6 @@ from tests.unit.services.test_node import ALICE, running
 
 from imap_server import PASSWORD, Box, ImapServer, Mail
 from mailraft.client import AsyncClient, MailboxRole
-from mailraft.cluster.certs import authority
 from mailraft.cluster.errors import (
     CertificateError,
     CorpusError,
@@ -21,6 +20,7 @@ from mailraft.cluster.migrate.imports.importer import Importer
 from mailraft.cluster.migrate.imports.state import State
 from mailraft.cluster.migrate.sources import imap
 from mailraft.cluster.migrate.sources.source import Folder, LeftOut, Message
+from mailraft.cluster.ops.certs import authority
 
 MARCH_MS = 1267524672_000
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from hostile_ports import tls
-from mailraft.cluster.certs import authority
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import probes
 from mailraft.cluster.process.probes import REQUEST_MAX_BYTES, Probes
 from mailraft.wire.credentials import Credentials, Insecure, InsecureAddressError

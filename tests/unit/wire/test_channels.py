@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from mailraft.cluster.certs import authority
+from mailraft.cluster.ops.certs import authority
 from mailraft.wire.channels import Channels
 from mailraft.wire.credentials import Credentials
 

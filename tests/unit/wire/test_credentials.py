@@ -14,7 +14,7 @@ import grpc
 import pytest
 from tests.support import tidy
 
-from mailraft.cluster.certs import authority
+from mailraft.cluster.ops.certs import authority
 from mailraft.wire.credentials import (
     CHANNEL_OPTIONS,
     KEEPALIVE_MS,

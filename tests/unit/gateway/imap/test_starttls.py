@@ -10,7 +10,7 @@ import pytest
 
 from imap_gateway import PASSWORD, gateway
 from imap_talk import connected
-from mailraft.cluster.certs import authority
+from mailraft.cluster.ops.certs import authority
 from mailraft.gateway.imap import ImapSettings
 
 

@@ -1,6 +1,6 @@
 """The private authority of a cluster, and its certificates."""
 
-from mailraft.cluster.certs.authority import (
+from mailraft.cluster.ops.certs.authority import (
     CertificateInfo,
     Step,
     check,

@@ -24,8 +24,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from mailraft.cluster.certs.signatures import check_chain
 from mailraft.cluster.errors import CertificateError
+from mailraft.cluster.ops.certs.signatures import check_chain
 from mailraft.wire.server.access import Role, role_of
 from mailraft.wire.server.accounts import PATTERNS_MAX, of_uris, uri_of
 
