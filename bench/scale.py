@@ -19,7 +19,7 @@ from bench import figures
 from bench.harness import MIB, Done, Work, cpu_s, local_cluster, memory_mib, run, run_units
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.client.options import MessageOrder, MessageView
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 KIB = 1024
 ACCOUNTS = 256

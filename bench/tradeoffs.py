@@ -25,7 +25,7 @@ from tests.faults.network import ProxiedCluster, both_ways
 from bench import figures
 from bench.harness import Work, percentile, run
 from mailraft.client import Ack, AsyncClient, Consistency, MailraftError
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.v1 import admin_pb2
 

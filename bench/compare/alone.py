@@ -23,7 +23,7 @@ from bench.compare.worker import Worker
 from bench.harness import Work, percentile, run_units
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.cluster.control.topology.addresses import split_address
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process.log_level import LogLevel
 
 DEADLINE_S = 60.0

@@ -19,7 +19,7 @@ from bench.compare import mails
 from bench.compare.daemon import Daemon, make_folder, own, ready
 from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address
 from bench.harness import Work, run_units
-from mailraft.cluster.local.ports import choose as choose_ports
+from mailraft.cluster.ops.local.ports import choose as choose_ports
 
 LARGE = "large"
 MAIL_USER = "mail"

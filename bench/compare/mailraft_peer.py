@@ -17,7 +17,7 @@ from bench.compare import mails
 from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address
 from bench.harness import Work, run_units
 from mailraft.client import AsyncClient, Consistency, MailraftError, MessageView
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process.log_level import LogLevel
 
 SHARDS = 3

@@ -21,7 +21,7 @@ from bench.compare import mails
 from bench.compare.daemon import Daemon, ready
 from bench.compare.interface import MAILBOXES, Address
 from bench.harness import Work, run_units
-from mailraft.cluster.local.ports import choose as choose_ports
+from mailraft.cluster.ops.local.ports import choose as choose_ports
 
 SERVERS = 3
 STREAM = "MAIL"

@@ -22,7 +22,7 @@ from tests.faults.history import History, Kind, Operation, Outcome
 
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.client.options import MessageOrder
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.wire import errors, tokens
 
 ACCOUNTS = 16

@@ -24,8 +24,8 @@ from bench.harness import MIB, percentile
 from bench.rehearsal.clients import Call, Clients
 from bench.rehearsal.watcher import Look, Watcher, groups, present
 from mailraft.cluster.errors import ClusterError
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.checks import Checks
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.v1 import job_pb2
 from mailraft.wire import errors

@@ -11,7 +11,7 @@ import typer
 from mailraft.cluster.cli.output import COMMON
 from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.cluster.errors import CertificateError, NotReadyError, SettingsError
-from mailraft.cluster.local import runfile
+from mailraft.cluster.ops.local import runfile
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 if TYPE_CHECKING:

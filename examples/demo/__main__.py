@@ -26,8 +26,8 @@ from examples.demo.narrator import Narrator
 from examples.demo.readback import Comparison, read_back
 from mailraft.client import MailraftError
 from mailraft.cluster.errors import ClusterError, ExitCode
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.migrate import corpus
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.wire.limits import MESSAGE_MAX_BYTES
 
 NODES, SHARDS, ACCOUNTS = 3, 8, 64

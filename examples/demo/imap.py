@@ -15,7 +15,7 @@ from examples.demo.readback import Comparison, compare
 from examples.demo.replica import Body
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.errors import ClusterError
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.wire import passwords
 
 DEADLINE_S = 60.0

@@ -21,8 +21,8 @@ import pytest
 from tests.faults.armed import ArmedChild
 
 import dashboard
-from mailraft.cluster.local import ports
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local import ports
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.wire import errors
 
@@ -75,7 +75,7 @@ class Prometheus:
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Three nodes, whose disks can be made slow, and a router; mail comes in all the time."""
-    monkeypatch.setattr("mailraft.cluster.local.cluster.Child", ArmedChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", ArmedChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(nodes=3, shards=2)) as running:
         await running.wait_ready()
         async with running.client() as mail:

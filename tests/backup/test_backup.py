@@ -20,7 +20,7 @@ from mailraft.cluster.backup.format.manifest import backups, only_cluster
 from mailraft.cluster.backup.format.store import Folder
 from mailraft.cluster.backup.nodes import Nodes
 from mailraft.cluster.backup.restoring.restore import Target, restore_account
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from recorded import Recorded, now_ms, shown
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(900)]

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 # Small machines run these tests too.
 SHARDS = 4

@@ -2,7 +2,7 @@
 
 import pytest
 
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.cluster.ops.operator import Operator
 
 pytestmark = pytest.mark.timeout(180)

@@ -17,7 +17,7 @@ import zstandard
 
 from account_snapshot import unchanged
 from mailraft.client.ids import request_ids
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.v1 import (
     account_pb2,
     batch_pb2,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.faults.damage import ACCOUNTS, ENDS_S, REPAIRED_S, Mail, Watched, flip
 
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 pytestmark = pytest.mark.timeout(240)
 

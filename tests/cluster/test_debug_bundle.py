@@ -12,7 +12,7 @@ from pathlib import Path
 
 import commands
 from mailraft.client import AsyncClient
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 CORPUS = Path(__file__).parents[1] / "data"
 ACCOUNTS = ("ada.lovelace@example.org", "charles.babbage")

@@ -9,7 +9,7 @@ from tests.faults.foreign import foreign_folder_refused
 from tests.faults.load import Load
 from tests.faults.rows import judge
 
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(120), pytest.mark.slow]
 

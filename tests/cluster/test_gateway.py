@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.wire import passwords
 
 MAILS = 60

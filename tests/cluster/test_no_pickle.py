@@ -27,9 +27,9 @@ from hostile_files import Case, data_cases, in_log, run, text_cases, value_cases
 from mailraft.client.ids import request_ids
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.local import ports
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.certs import authority
+from mailraft.cluster.ops.local import ports
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process import settings
 from mailraft.internal.v1 import peer_service_pb2_grpc, raft_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, replica_id
@@ -145,7 +145,7 @@ async def trapped(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Tra
     cluster = LocalCluster(folder, LocalOptions(nodes=NODES, shards=SHARDS))
     try:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("mailraft.cluster.local.cluster.Child", GuardedChild)
+            patch.setattr("mailraft.cluster.ops.local.cluster.Child", GuardedChild)
             await cluster.launch()
         await cluster.wait_ready()
         async with cluster.client() as client:

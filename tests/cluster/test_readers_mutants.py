@@ -59,5 +59,5 @@ async def test_nodes_that_miss_something(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str, kind: str
 ) -> None:
     """Each breaks one promise, and nothing else."""
-    monkeypatch.setattr("mailraft.cluster.local.cluster.Child", partial(MutantChild, mutant))
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", partial(MutantChild, mutant))
     await check_found(tmp_path, kind)

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.certs.authority import Step
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 BETWEEN_S = 2.5  # long enough for everybody to have looked at the files
 DEADLINE_S = 20.0

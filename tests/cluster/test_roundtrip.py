@@ -15,11 +15,11 @@ import pytest
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.errors import CorpusError
-from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.migrate.corpus import default_path
 from mailraft.cluster.migrate.imports.importer import checked
 from mailraft.cluster.migrate.sources.reading import Files
 from mailraft.cluster.migrate.sources.source import LeftOut, Message
+from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(900)]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bench.compare.daemon import Daemon, make_folder, own, ready
 
-from mailraft.cluster.local.ports import choose
+from mailraft.cluster.ops.local.ports import choose
 
 # With LAYOUT=index, mailbox names are independent of the file system, as they are in mailraft.
 _CONFIG = """\

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from mailraft.cluster.local.child import Child
+from mailraft.cluster.ops.local.child import Child
 
 # A jump is seen after at most so long.
 SEEN_S = 1

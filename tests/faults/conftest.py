@@ -11,7 +11,7 @@ from tests.faults.armed import ArmedChild
 from tests.faults.network import ProxiedCluster
 from tests.faults.rows import ROWS, table
 
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 OPTIONS = LocalOptions(shards=4)
 
@@ -52,7 +52,7 @@ async def proxied(tmp_path: Path) -> AsyncIterator[ProxiedCluster]:
 @pytest.fixture
 async def armed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """The same, with nodes that can die at failpoints, and two shards with short logs."""
-    monkeypatch.setattr("mailraft.cluster.local.cluster.Child", ArmedChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", ArmedChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=2)) as running:
         await running.wait_ready()
         yield running

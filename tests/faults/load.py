@@ -14,7 +14,7 @@ from tests.faults.history import History, Kind, Operation, Outcome
 
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.client.options import MessageOrder, ReadArgs
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.common.interfaces import replica_id
 from mailraft.wire import errors, tokens
 

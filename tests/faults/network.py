@@ -16,9 +16,9 @@ from pathlib import Path
 from random import Random
 
 from mailraft.cluster.control.topology.addresses import split_address
-from mailraft.cluster.local import ports
-from mailraft.cluster.local.child import Child
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local import ports
+from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 CHUNK_BYTES = 64 * 1024
 # Chunks that wait on one connection for their time; past it the sender is read no further.

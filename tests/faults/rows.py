@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from tests.faults.checker import Broken, check
 from tests.faults.load import Load
 
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 # faults.md: a run that has less proves nothing.
 ACKNOWLEDGED_MIN = 1_000

@@ -24,7 +24,7 @@ from tests.faults.damage import (
 from tests.faults.rows import note
 
 from mailraft.cluster.control.topology import mapfile
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.node.common.interfaces import MAP_FILE
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
@@ -65,7 +65,7 @@ TOLD = ("OPTIONS-*", "IDENTITY", "rocksdict-config.json")
 @pytest.fixture
 async def flipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Three nodes with small memtables, ready."""
-    monkeypatch.setattr("mailraft.cluster.local.cluster.Child", SmallMemoryChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SmallMemoryChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=SHARDS)) as running:
         await running.wait_ready()
         yield running

@@ -17,8 +17,8 @@ from tests.faults.rows import note
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.options import ReadArgs
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.local.child import Child
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.node.common.interfaces import replica_id
 from mailraft.wire import errors
 
@@ -104,7 +104,7 @@ async def small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     if reason:
         note("8 disk full", f"skipped: {reason}")
         pytest.skip(f"no file system of its own for a node: {reason}")
-    monkeypatch.setattr("mailraft.cluster.local.cluster.Child", SmallDiskChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SmallDiskChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=SHARDS)) as running:
         await running.wait_ready()
         yield running

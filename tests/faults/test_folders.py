@@ -12,7 +12,7 @@ from tests.faults.load import Load, serves
 from tests.faults.rows import judge, note
 
 from mailraft.client import MailraftError
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 

@@ -16,7 +16,7 @@ from tests.faults.history import History
 from tests.faults.load import Load
 from tests.faults.rows import judge
 
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.v1 import cluster_pb2, job_pb2
 

@@ -13,7 +13,7 @@ from tests.faults.load import Load, serves
 from tests.faults.rows import judge
 
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.nodes import leaders
 from mailraft.node.engine.files import quarantine
 
@@ -31,7 +31,7 @@ def armed_cluster(folder: Path, monkeypatch: pytest.MonkeyPatch, later: str) -> 
         pass
 
     FailingChild.later = later
-    monkeypatch.setattr("mailraft.cluster.local.cluster.Child", FailingChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", FailingChild)
     return LocalCluster(folder / "cluster", LocalOptions(shards=SHARDS))
 
 

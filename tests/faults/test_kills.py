@@ -14,7 +14,7 @@ from tests.faults.armed import ArmedChild
 from tests.faults.load import Load, serves
 from tests.faults.rows import SERVES_AGAIN_S, judge
 
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.node.engine.store import Store

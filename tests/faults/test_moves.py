@@ -12,7 +12,7 @@ from tests.faults.load import Load
 from tests.faults.rows import judge
 
 from mailraft.client import MailraftError
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.node.engine.store import Store
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2

@@ -13,7 +13,7 @@ from tests.faults.load import Load
 from tests.faults.rows import judge, note
 from tests.faults.traced import TracedChild, why_no_trace
 
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
@@ -27,7 +27,7 @@ async def traced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     if why:
         note("2 power loss", f"skipped: {why}")
         pytest.skip(why)
-    monkeypatch.setattr("mailraft.cluster.local.cluster.Child", TracedChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", TracedChild)
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as running:
         await running.wait_ready()
         yield running

@@ -17,7 +17,7 @@ from tests.faults.armed import ArmedChild
 from tests.faults.rows import ROWS
 
 from mailraft.client import AsyncClient, Consistency
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.node.consensus.compaction import CompactionLimits
 
@@ -44,7 +44,7 @@ class SlowDiskChild(ArmedChild):
 @pytest.fixture
 async def one_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Three nodes, of which one leads."""
-    monkeypatch.setattr("mailraft.cluster.local.cluster.Child", SlowDiskChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SlowDiskChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=1)) as running:
         await running.wait_ready()
         yield running

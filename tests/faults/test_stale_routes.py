@@ -11,7 +11,7 @@ import pytest
 from tests.faults.rows import ROWS
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.v1 import common_pb2, message_service_pb2

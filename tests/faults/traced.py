@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.faults.disk_trace import CALLS, Dropped, PowerCut
 
-from mailraft.cluster.local.child import Child
+from mailraft.cluster.ops.local.child import Child
 
 CLI = "mailraft.cluster.cli"
 UNSYNCED = Path(__file__).with_name("unsynced.py")

@@ -3,7 +3,7 @@
 from contextlib import asynccontextmanager
 
 from mailraft.cluster.control.topology.addresses import split_address
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.wire import passwords
 
 

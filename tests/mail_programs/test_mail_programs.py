@@ -18,9 +18,9 @@ import pytest
 from imapclient import FLAGGED, SEEN, IMAPClient
 
 from mailraft.cluster.control.topology.addresses import split_address
-from mailraft.cluster.local import ports
-from mailraft.cluster.local.child import Child
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local import ports
+from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process import settings
 from mailraft.wire import passwords
 

@@ -15,7 +15,7 @@ from bench.compare.daemon import Daemon, make_folder, ready
 from imapclient import IMAPClient
 from tests.moving.store import Mail, Mails
 
-from mailraft.cluster.local.ports import choose
+from mailraft.cluster.ops.local.ports import choose
 
 PASSWORD = "moving day"  # noqa: S105
 CONFIG = """\

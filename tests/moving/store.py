@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.migrate.corpus import Corpus, default_path
 from mailraft.cluster.migrate.files import mailbox_paths
+from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.v1 import message_pb2
 
 CORPUS = Path(os.environ.get("MAILRAFT_MOVING_CORPUS") or default_path())

@@ -14,7 +14,7 @@ from tests.quorum.cells import connected
 from tests.quorum.rows import ROWS, table
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 OPTIONS = LocalOptions(shards=1)
 

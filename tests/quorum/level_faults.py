@@ -16,7 +16,7 @@ from tests.faults.network import ProxiedCluster, both_ways
 from tests.quorum.cells import leader_and_others
 from tests.quorum.mutant_node import MutantChild
 
-from mailraft.cluster.local.cluster import LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalOptions
 
 FAULT_S = 3.0
 REST_S = 0.5
@@ -94,7 +94,7 @@ async def mutated(
     mutant: str, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[ProxiedCluster]:
     """A cluster whose nodes break a promise (tests/quorum/mutant_node.py)."""
-    monkeypatch.setattr("mailraft.cluster.local.cluster.Child", partial(MutantChild, mutant))
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", partial(MutantChild, mutant))
     async with ProxiedCluster(folder, LocalOptions(shards=1)) as cluster:
         await cluster.wait_ready()
         yield cluster

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from mailraft.cluster.local.child import Child
+from mailraft.cluster.ops.local.child import Child
 from mailraft.node.mailstore.queries import queries, search
 from mailraft.node.replica import quorum_reads
 from mailraft.node.replica.shard import ReadPoint, Replica

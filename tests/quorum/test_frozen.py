@@ -37,7 +37,7 @@ from tests.quorum.cells import (
 from tests.quorum.level_faults import frozen
 
 from mailraft.client import AsyncClient, Consistency, LevelNotMetError, errors
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 pytestmark = pytest.mark.timeout(120)
 

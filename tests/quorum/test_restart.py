@@ -29,7 +29,7 @@ from tests.quorum.level_faults import mutated
 
 from mailraft.client import AsyncClient, LevelNotMetError, errors
 from mailraft.client.session import Session
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.engine.store import Store
 from mailraft.v1 import common_pb2
 

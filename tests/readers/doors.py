@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from mailraft.client import AsyncClient, Client, Session
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 DEADLINE_S = 8.0
 ACCOUNTS_MAX = 200  # that a session remembers: far more than are used at a time

@@ -19,7 +19,7 @@ from tests.readers.story import Story
 from tests.readers.whole import count_accounts
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 ACCOUNTS = 4  # at a time
 SHARDS = 2

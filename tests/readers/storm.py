@@ -10,8 +10,8 @@ from random import Random
 from tests.readers.report import Report
 
 from mailraft.cluster.errors import NotReadyError
-from mailraft.cluster.local.child import Child
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 QUIET_S = (0.5, 4.0)
 DOWN_S = (0.1, 2.0)

@@ -13,10 +13,10 @@ import pytest
 
 import commands
 from mailraft.client import AsyncClient
-from mailraft.cluster.local import ports
-from mailraft.cluster.local.child import Child
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops import recovery
+from mailraft.cluster.ops.local import ports
+from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.node.common.interfaces import node_of
 from mailraft.v1 import cluster_pb2

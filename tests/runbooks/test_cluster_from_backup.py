@@ -12,7 +12,7 @@ from tests.runbooks.arriving import Arriving, account_for
 from tests.runbooks.conftest import site_of
 
 import commands
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from recorded import now_ms
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(600)]

@@ -9,7 +9,7 @@ import pytest
 from tests.faults.damage import ACCOUNTS, Mail, SmallMemoryChild, Watched, flip
 from tests.runbooks.conftest import Site, site_of
 
-from mailraft.cluster.local.cluster import LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalOptions
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 
@@ -19,7 +19,7 @@ VICTIM, MESSAGES = 3, 300
 @pytest.fixture
 async def small_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     """Three nodes that write their tables out early."""
-    monkeypatch.setattr("mailraft.cluster.local.cluster.Child", SmallMemoryChild)
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SmallMemoryChild)
     async with site_of(tmp_path, LocalOptions(nodes=3, shards=2)) as made:
         yield made
 

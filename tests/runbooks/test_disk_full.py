@@ -18,7 +18,7 @@ from tests.faults.test_disk_full import (
 )
 from tests.runbooks.conftest import Site
 
-from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.local.cluster import LocalCluster
 
 __all__ = ["small"]  # the fixture
 

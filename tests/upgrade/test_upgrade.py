@@ -27,7 +27,7 @@ from tests.upgrade.versions import (
     until,
 )
 
-from mailraft.cluster.local.cluster import LocalOptions
+from mailraft.cluster.ops.local.cluster import LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire import errors, feature_levels

@@ -10,8 +10,8 @@ from pathlib import Path
 from tests.faults import armed
 
 from mailraft.cluster.control.topology import mapfile
-from mailraft.cluster.local.child import Child
-from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.local.child import Child
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.v1 import job_pb2

@@ -18,8 +18,8 @@ from mailraft.cluster.errors import NotReadyError
 from mailraft.cluster.process.log_level import LogLevel
 
 if TYPE_CHECKING:
-    from mailraft.cluster.local.child import Child
-    from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+    from mailraft.cluster.ops.local.child import Child
+    from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 DEFAULT_PORT = 7400
 IMAP_PORT, LMTP_PORT = 1143, 2424
@@ -67,7 +67,7 @@ def up(
 
     Example: mailraft up --nodes 3 --shards 8 --port 7400
     """
-    from mailraft.cluster.local.cluster import LocalOptions
+    from mailraft.cluster.ops.local.cluster import LocalOptions
 
     if find_spec("rocksdict") is None:  # told here, and not in the log of a node
         raise ModuleNotFoundError(name="rocksdict")
@@ -86,7 +86,7 @@ def up(
 
 
 async def _run(folder: Path, options: LocalOptions, output: Output) -> None:
-    from mailraft.cluster.local.cluster import LocalCluster
+    from mailraft.cluster.ops.local.cluster import LocalCluster
 
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -175,7 +175,7 @@ def _connection_options(cluster: LocalCluster) -> str:
 
 async def _watch(cluster: LocalCluster, stop: asyncio.Event) -> None:
     """Start processes that end again, until told to stop."""
-    from mailraft.cluster.local.child import describe_exit
+    from mailraft.cluster.ops.local.child import describe_exit
 
     restarts: deque[float] = deque(maxlen=RESTARTS_MAX)
     while not await _stops_within(stop, WATCH_S):

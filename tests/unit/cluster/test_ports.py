@@ -6,11 +6,11 @@ import subprocess
 import sys
 from contextlib import ExitStack
 
-from mailraft.cluster.local import ports
+from mailraft.cluster.ops.local import ports
 
 TAKES_PORTS = """
 import random, sys
-from mailraft.cluster.local import ports
+from mailraft.cluster.ops.local import ports
 random.seed(1)
 print(*ports.choose(20), flush=True)
 sys.stdin.read()

@@ -35,9 +35,9 @@ from mailraft.cluster.errors import (
     NotReadyError,
     SettingsError,
 )
-from mailraft.cluster.local import ports, runfile
-from mailraft.cluster.local.child import Child
 from mailraft.cluster.ops.certs import authority
+from mailraft.cluster.ops.local import ports, runfile
+from mailraft.cluster.ops.local.child import Child
 from mailraft.cluster.ops.nodes import ROUTER, Nodes, leaders
 from mailraft.cluster.ops.operator import Operator
 from mailraft.cluster.process import settings
