@@ -20,7 +20,7 @@ from mailraft.cluster.backup.restoring.replay import shard_at
 from mailraft.cluster.backup.stream import FORCED, Stream
 from mailraft.cluster.backup.verify import verify
 
-STORES = Path(__file__).parents[2] / "data" / "backups"
+STORES = Path(__file__).parents[3] / "data" / "backups"
 NEW = list(range(101, 109))
 
 
