@@ -5,7 +5,7 @@ queue. What surrounded it is taken away: sockets, threads, files, pickle. The ot
 which messages reach it, and correct what it gets wrong.
 
 Private names that mailraft reads or replaces are listed once, in `Raft` and REPLACED;
-tests/unit/consensus/test_pysyncobj.py holds them against the installed version, so that an upgrade
+tests/unit/node/consensus/test_pysyncobj.py holds them against the installed version, so that an upgrade
 fails loudly.
 """
 

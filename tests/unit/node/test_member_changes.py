@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.unit.consensus.test_reads import new_replica
+from tests.unit.node.consensus.test_reads import new_replica
 
 from mailraft.node.common.interfaces import Applied, Entry, EntryKind
 from mailraft.wire import errors

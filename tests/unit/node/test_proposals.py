@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 
 import pytest
-from tests.unit.consensus.test_reads import Standing
+from tests.unit.node.consensus.test_reads import Standing
 
 from dict_view import DictView
 from mailraft.internal.v1 import command_pb2

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from tests.unit.consensus.test_reads import apply, apply_with_reply, new_replica
+from tests.unit.node.consensus.test_reads import apply, apply_with_reply, new_replica
 from tests.unit.services.test_levels import get_account
 from tests.unit.services.test_node import (
     ALICE,

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from tests.unit.consensus.test_reads import apply_with_reply, new_replica
+from tests.unit.node.consensus.test_reads import apply_with_reply, new_replica
 from tests.unit.services.test_node import (
     ALICE,
     MAIL,
