@@ -1,7 +1,7 @@
 """A disk for the deterministic simulator: forgets what was not flushed, and lies when told to.
 
 SimDisk is the real Store over a sorted dict instead of RocksDB, so records, keys, checksums and
-the rules of a write are those that run in production; tests/unit/engine/test_store.py holds both to
+the rules of a write are those that run in production; tests/unit/node/engine/test_store.py holds both to
 the same promises. No clock, no randomness, no I/O: a simulator draws its faults itself.
 """
 
