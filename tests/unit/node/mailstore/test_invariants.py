@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.contract.mutation import MUTANTS
 
-TESTS = Path(__file__).parents[2]
+TESTS = Path(__file__).parents[3]
 PAGE = (TESTS.parent / "docs" / "invariants.md").read_text("utf-8")
 ROWS = {
     int(row[1]): re.findall(r"`(\S+)::(\S+)`", row[0])
