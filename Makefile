@@ -196,7 +196,7 @@ fuzz-native: $(VENV) build/libcore-sanitized.so ## the native core beside Python
 	@LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
 		ASAN_OPTIONS=detect_leaks=0 MAILRAFT_TEST_CORE=build/libcore-sanitized.so \
 		MAILRAFT_FUZZ_INPUTS=$(INPUTS) MAILRAFT_FUZZ_SEED=$(SEED0) \
-		$(BIN)/python -m pytest tests/unit/native --quiet -s
+		$(BIN)/python -m pytest tests/unit/node/native --quiet -s
 
 .PHONY: roundtrip
 roundtrip: $(VENV) ## import, export and import again the mail of CORPUS on a cluster, bytes compared

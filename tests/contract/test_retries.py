@@ -157,7 +157,9 @@ def test_the_shards_clock_never_falls(mail: Driver, alice: str) -> None:
 def test_a_full_memory_refuses(mail: Driver, alice: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """At the bound new requests answer OVERLOADED; retries of remembered ones still answer."""
     monkeypatch.setattr(rules, "REQUESTS_PER_SHARD_MAX", 2)
-    monkeypatch.setattr(core, "why_not", "its limit is compiled in: tests/unit/native fills it")
+    monkeypatch.setattr(
+        core, "why_not", "its limit is compiled in: tests/unit/node/native fills it"
+    )
     one, two, three = (
         Append(alice, (Item(b"x"),), request=request_id(number)) for number in range(3)
     )
