@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager, closing
 
 import pytest
-from tests.unit.services.test_node import ALICE, BOB, MAIL, FakeNode, running
+from tests.unit.node.services.test_node import ALICE, BOB, MAIL, FakeNode, running
 
 from mailraft.client import Ack, AsyncClient, Client, ObjectType, calls, errors
 from mailraft.client import ids as client_ids

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.unit.services.test_node import ALICE, BOB, running
+from tests.unit.node.services.test_node import ALICE, BOB, running
 
 from mailraft.client import Client, errors
 from mailraft.client.ids import request_ids

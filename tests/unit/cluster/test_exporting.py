@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from tests.unit.services.test_node import ALICE, BOB, FakeNode, running
+from tests.unit.node.services.test_node import ALICE, BOB, FakeNode, running
 from typer.testing import CliRunner, Result
 
 from mailraft.client import AsyncClient, MailboxRole, NewMessage

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.unit.services.test_node import ALICE, running
+from tests.unit.node.services.test_node import ALICE, running
 
 from imap_server import PASSWORD, Box, ImapServer, Mail
 from mailraft.client import AsyncClient, MailboxRole

@@ -14,7 +14,7 @@ from tests.unit.cluster.test_mailfiles import (
     take_out,
 )
 from tests.unit.cluster.test_reading import ASCTIME, MAX, boxed, deliver, mail, write
-from tests.unit.services.test_node import ALICE, BOB, running
+from tests.unit.node.services.test_node import ALICE, BOB, running
 
 from mailraft.client import AsyncClient, MailboxRole
 from mailraft.cluster.errors import SettingsError

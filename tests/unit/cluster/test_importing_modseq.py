@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from tests.unit.cluster.test_importing import client, run
 from tests.unit.cluster.test_importing_uids import fill, uids_of
-from tests.unit.services.test_node import ALICE
+from tests.unit.node.services.test_node import ALICE
 
 from mailraft.client import AsyncClient, errors
 from node_at_level import node_at_level

@@ -6,7 +6,7 @@ import pytest
 from tests.unit.cluster.test_importing import NAME, client, run
 from tests.unit.cluster.test_mailfiles import interrupted
 from tests.unit.cluster.test_reading import boxed, deliver, mail, write
-from tests.unit.services.test_node import ALICE
+from tests.unit.node.services.test_node import ALICE
 
 from mailraft.client import AsyncClient, MessageView, NewMessage, errors
 from mailraft.cluster.migrate.imports.state import State

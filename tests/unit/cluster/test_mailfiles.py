@@ -15,7 +15,7 @@ import pytest
 import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.services.test_node import ALICE, BOB, FakeNode, account_in, running
+from tests.unit.node.services.test_node import ALICE, BOB, FakeNode, account_in, running
 
 from mailbox_audit import audit
 from mailraft.client import AsyncClient, MailboxRole, NewMessage, errors

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from tests.unit.cluster.test_importing import client, run
-from tests.unit.services.test_node import ALICE
+from tests.unit.node.services.test_node import ALICE
 
 from mailraft.client import AsyncClient, NewMessage
 from mailraft.cluster.migrate.files import write_file

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from tests.unit.cluster.test_importing import NAME, run
 from tests.unit.cluster.test_reading import deliver, write
-from tests.unit.services.test_node import ALICE
+from tests.unit.node.services.test_node import ALICE
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.migrate.exports.exporter import Exporter, open_target

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.unit.services.test_node import (
+from tests.unit.node.services.test_node import (
     ALICE,
     MAIL,
     START_MS,

@@ -12,8 +12,8 @@ import pytest
 from google.protobuf import message_factory
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
+from tests.unit.node.services.test_node import ALICE, FakeNode, item, request_id
 from tests.unit.node.test_housekeeper import keeper
-from tests.unit.services.test_node import ALICE, FakeNode, item, request_id
 
 import fuzzing
 import golden_samples

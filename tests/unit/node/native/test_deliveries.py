@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 from google.protobuf.message import DecodeError
-from tests.unit.services.test_node import ALICE, BOB, MAIL, FakeNode, delivery
+from tests.unit.node.services.test_node import ALICE, BOB, MAIL, FakeNode, delivery
 
 import fuzzing
 from both_cores import needs_core

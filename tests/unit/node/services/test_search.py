@@ -1,5 +1,13 @@
 import pytest
-from tests.unit.services.test_node import ALICE, Calls, item, pages, refusal, request_id, running
+from tests.unit.node.services.test_node import (
+    ALICE,
+    Calls,
+    item,
+    pages,
+    refusal,
+    request_id,
+    running,
+)
 
 from mailraft.node.mailstore.queries import filters, search, threads
 from mailraft.v1 import (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.services.test_node import ALICE, item, running
+from tests.unit.node.services.test_node import ALICE, item, running
 
 from mailraft.node.services.mime.derive import derive
 from mailraft.node.services.mime.message_ids import answered, ids_of

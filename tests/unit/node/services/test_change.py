@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from tests.unit.services.test_node import (
+from tests.unit.node.services.test_node import (
     ALICE,
     MAIL,
     Calls,

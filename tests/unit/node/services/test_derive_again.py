@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 from prometheus_client import CollectorRegistry, Counter
-from tests.unit.services.test_node import ALICE, BOB, FakeNode, delivery, running
+from tests.unit.node.services.test_node import ALICE, BOB, FakeNode, delivery, running
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import Delete, Put

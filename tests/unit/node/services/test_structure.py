@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.services.test_node import ALICE, delivery, refusal, running
-from tests.unit.services.test_upload import chunks, header, send
+from tests.unit.node.services.test_node import ALICE, delivery, refusal, running
+from tests.unit.node.services.test_upload import chunks, header, send
 
 from mailraft.cluster.migrate.corpus import Corpus, default_path
 from mailraft.node.services.mime import parts as mime

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.unit.services.test_node import ALICE, BOB, MAIL, delivery, item, running
+from tests.unit.node.services.test_node import ALICE, BOB, MAIL, delivery, item, running
 
 from mailraft.node.services import turns
 from mailraft.v1 import batch_pb2, delivery_pb2

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from tests.unit.node.consensus.test_reads import apply, apply_with_reply, new_replica
-from tests.unit.services.test_levels import get_account
-from tests.unit.services.test_node import (
+from tests.unit.node.services.test_levels import get_account
+from tests.unit.node.services.test_node import (
     ALICE,
     MAIL,
     FakeShard,

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from tests.unit.services.test_node import (
+from tests.unit.node.services.test_node import (
     ALICE,
     BOB,
     ELSEWHERE,

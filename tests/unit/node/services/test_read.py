@@ -1,7 +1,7 @@
 from typing import Any
 
 import pytest
-from tests.unit.services.test_node import (
+from tests.unit.node.services.test_node import (
     ALICE,
     BOB,
     ELSEWHERE,

@@ -9,8 +9,16 @@ from typing import Any
 
 import pytest
 from google.protobuf import field_mask_pb2
-from tests.unit.services.test_node import ALICE, Calls, FakeNode, item, refusal, request_id, running
-from tests.unit.services.test_watch import watching
+from tests.unit.node.services.test_node import (
+    ALICE,
+    Calls,
+    FakeNode,
+    item,
+    refusal,
+    request_id,
+    running,
+)
+from tests.unit.node.services.test_watch import watching
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys

@@ -10,8 +10,8 @@ from unittest.mock import patch
 
 import grpc
 import pytest
-from tests.unit.services.test_node import ALICE, pages, request_id, running
-from tests.unit.services.test_search import MAILS, Filter, Request, filled, several, text
+from tests.unit.node.services.test_node import ALICE, pages, request_id, running
+from tests.unit.node.services.test_search import MAILS, Filter, Request, filled, several, text
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.admin.hot_spots import HotSpots

@@ -3,7 +3,7 @@ import logging
 
 import pytest
 import zstandard
-from tests.unit.services.test_node import (
+from tests.unit.node.services.test_node import (
     ALICE,
     BOB,
     ELSEWHERE,

@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.unit.services.test_node import (
+from tests.unit.node.services.test_node import (
     ALICE,
     ELSEWHERE,
     MAIL,

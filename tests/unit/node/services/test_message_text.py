@@ -6,7 +6,7 @@ import base64
 import time
 
 import pytest
-from tests.unit.services.test_search import Filter, header, text
+from tests.unit.node.services.test_search import Filter, header, text
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.queries import filters

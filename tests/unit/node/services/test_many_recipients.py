@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from tests.unit.services.test_node import MAIL, account_in, delivery, running
+from tests.unit.node.services.test_node import MAIL, account_in, delivery, running
 
 from mailraft.node.services.writing.parts import COPY_BYTES_MAX
 from mailraft.v1 import error_pb2

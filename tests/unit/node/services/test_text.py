@@ -1,10 +1,10 @@
 """SearchMessages by what only the bytes of a message tell: text of bodies, any header field."""
 
 import pytest
-from tests.unit.services.test_node import ALICE, Calls, item, pages, refusal, running
-from tests.unit.services.test_search import Filter, Request, header, several, text
-from tests.unit.services.test_upload import chunks, send
-from tests.unit.services.test_upload import header as upload_header
+from tests.unit.node.services.test_node import ALICE, Calls, item, pages, refusal, running
+from tests.unit.node.services.test_search import Filter, Request, header, several, text
+from tests.unit.node.services.test_upload import chunks, send
+from tests.unit.node.services.test_upload import header as upload_header
 
 from mailraft.node.mailstore.queries import filters
 from mailraft.node.services.mime import message_text

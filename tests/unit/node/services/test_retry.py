@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.node.test_housekeeper import keeper
-from tests.unit.services.test_node import (
+from tests.unit.node.services.test_node import (
     ALICE,
     MAIL,
     FakeNode,
@@ -12,6 +11,7 @@ from tests.unit.services.test_node import (
     request_id,
     running,
 )
+from tests.unit.node.test_housekeeper import keeper
 
 from mailraft.node.mailstore import rules
 from mailraft.v1 import common_pb2, delivery_pb2, error_pb2, message_service_pb2

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 import pytest
-from tests.unit.services.test_node import ALICE, Calls, item, pages, request_id, running
+from tests.unit.node.services.test_node import ALICE, Calls, item, pages, request_id, running
 
 from apply_driver import ApplyDriver
 from mailbox_driver import (

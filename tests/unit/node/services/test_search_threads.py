@@ -1,8 +1,16 @@
 """SearchMessages by threads: what a page reads of them, and threads collapsed to their first."""
 
 import pytest
-from tests.unit.services.test_node import ALICE, Calls, item, pages, refusal, request_id, running
-from tests.unit.services.test_search import DAY_MS, INBOX, Filter, Request, several, text
+from tests.unit.node.services.test_node import (
+    ALICE,
+    Calls,
+    item,
+    pages,
+    refusal,
+    request_id,
+    running,
+)
+from tests.unit.node.services.test_search import DAY_MS, INBOX, Filter, Request, several, text
 
 from mailraft.node.mailstore.queries import search, threads
 from mailraft.node.services.reading import search as search_service

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from tests.unit.node.consensus.test_reads import apply_with_reply, new_replica
-from tests.unit.services.test_node import (
+from tests.unit.node.services.test_node import (
     ALICE,
     MAIL,
     Calls,

@@ -8,8 +8,7 @@ from typing import Any
 
 import google_crc32c
 import pytest
-from tests.unit.node.test_housekeeper import keeper
-from tests.unit.services.test_node import (
+from tests.unit.node.services.test_node import (
     ALICE,
     BOB,
     START_MS,
@@ -20,6 +19,7 @@ from tests.unit.services.test_node import (
     request_id,
     running,
 )
+from tests.unit.node.test_housekeeper import keeper
 
 from mailbox_audit import audit
 from mailraft.node.services.writing import uploads
