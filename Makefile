@@ -21,7 +21,7 @@ PROTO_ROOMS := v1 internal
 
 # Folders that hold Python, as far as they exist. Tests of `make test` take < 10 minutes on 2 cores.
 PYTHON_FOLDERS := $(wildcard proto wire node router client gateway cluster examples tests bench tools setup.py)
-IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim tests/disasters tests/security \
+IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim tests/disasters tests/contract/security \
 	tests/golden tests/imap_model)
 # `make cluster` has the long ones of real processes.
 LONG_CLUSTER_TESTS := $(foreach subject,backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
