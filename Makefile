@@ -21,7 +21,7 @@ PROTO_ROOMS := v1 internal
 
 # Folders that hold Python, as far as they exist. Tests of `make test` take < 10 minutes on 2 cores.
 PYTHON_FOLDERS := $(wildcard proto wire node router client gateway cluster examples tests bench tools setup.py)
-IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim tests/disasters tests/contract/security \
+IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim tests/sim/disasters tests/contract/security \
 	tests/golden tests/imap_model)
 # `make cluster` has the long ones of real processes.
 LONG_CLUSTER_TESTS := $(foreach subject,backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
@@ -170,7 +170,7 @@ sim: $(VENV) ## simulate more histories: SEEDS=how many, SEED0=the first
 
 .PHONY: disasters
 disasters: $(VENV) ## play histories in which disasters meet, backups too: SEEDS=how many, SEED0=the first
-	@$(BIN)/python -m tests.disasters.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS)
+	@$(BIN)/python -m tests.sim.disasters.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS)
 
 .PHONY: mutants
 mutants: $(VENV) ## bring back the faults of pysyncobj, one at a time: each must be caught

@@ -9,8 +9,8 @@ from typing import Any, NoReturn, cast
 import grpc
 from google.protobuf import message_factory
 from google.protobuf.descriptor import MethodDescriptor
-from tests.disasters.cluster import Cluster
-from tests.disasters.nodes import Node
+from tests.sim.disasters.cluster import Cluster
+from tests.sim.disasters.nodes import Node
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.backup.nodes import Nodes

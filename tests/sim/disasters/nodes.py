@@ -33,7 +33,7 @@ from mailraft.node.runtime.hosting import Hosting
 from mailraft.node.runtime.loop import now_s
 
 if TYPE_CHECKING:
-    from tests.disasters.cluster import Cluster
+    from tests.sim.disasters.cluster import Cluster
 
 GROUP = 1
 SILENT_S = 3600.0  # since a leader was heard where there is none

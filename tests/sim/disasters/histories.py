@@ -7,10 +7,10 @@ import traceback
 from dataclasses import dataclass
 from random import Random
 
-from tests.disasters import steps
-from tests.disasters.folders import in_memory
-from tests.disasters.history import Counts, Fault, History, Kind
-from tests.disasters.product import without_pauses
+from tests.sim.disasters import steps
+from tests.sim.disasters.folders import in_memory
+from tests.sim.disasters.history import Counts, Fault, History, Kind
+from tests.sim.disasters.product import without_pauses
 
 # Between two events.
 CLIENT_STEPS = (1, 5)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from tests.disasters.histories import Outcome, Plan, run
+from tests.sim.disasters.histories import Outcome, Plan, run
 
 RUNS_MAX = 100
 

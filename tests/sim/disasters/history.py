@@ -14,12 +14,12 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from tests.disasters.calls import Client
-from tests.disasters.clock import START_MS, Clock
-from tests.disasters.cluster import Cluster
-from tests.disasters.nodes import Node
-from tests.disasters.past import Accounts, Moment, Past
-from tests.disasters.pictures import (
+from tests.sim.disasters.calls import Client
+from tests.sim.disasters.clock import START_MS, Clock
+from tests.sim.disasters.cluster import Cluster
+from tests.sim.disasters.nodes import Node
+from tests.sim.disasters.past import Accounts, Moment, Past
+from tests.sim.disasters.pictures import (
     INBOX,
     Live,
     Mail,
@@ -30,7 +30,7 @@ from tests.disasters.pictures import (
     accounts_of,
     clock_of,
 )
-from tests.disasters.product import GROUP, Backups, force, keeps_aside, plan
+from tests.sim.disasters.product import GROUP, Backups, force, keeps_aside, plan
 
 from mailraft.cluster.backup.format.manifest import Manifest
 from mailraft.cluster.backup.format.sealed import DamagedBackupError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from tests.disasters.pictures import Picture
+from tests.sim.disasters.pictures import Picture
 
 Accounts = Mapping[str, Picture]
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Any
 from unittest import mock
 
-from tests.disasters.histories import Outcome, draw_plan, run
-from tests.disasters.history import History, Kind
+from tests.sim.disasters.histories import Outcome, draw_plan, run
+from tests.sim.disasters.history import History, Kind
 
 from mailraft.cluster.backup import create, stream, verify
 from mailraft.cluster.backup.format import archive, manifest

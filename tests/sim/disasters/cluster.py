@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from random import Random
 
-from tests.disasters.clock import Clock
-from tests.disasters.nodes import GROUP, Node, View
+from tests.sim.disasters.clock import Clock
+from tests.sim.disasters.nodes import GROUP, Node, View
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import (

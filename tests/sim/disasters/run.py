@@ -12,10 +12,10 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from itertools import combinations
 
-from tests.disasters.histories import Outcome, draw_plan, run
-from tests.disasters.history import Kind
-from tests.disasters.shrink import shrink
-from tests.disasters.steps import EVENTS
+from tests.sim.disasters.histories import Outcome, draw_plan, run
+from tests.sim.disasters.history import Kind
+from tests.sim.disasters.shrink import shrink
+from tests.sim.disasters.steps import EVENTS
 from tests.support import both_cores
 
 CHUNK = 10

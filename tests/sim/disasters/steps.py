@@ -10,17 +10,17 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
-from tests.disasters.cluster import Cluster
-from tests.disasters.history import (
+from tests.sim.disasters.cluster import Cluster
+from tests.sim.disasters.history import (
     ACCOUNTS,
     Fault,
     History,
     Kind,
     names_of,
 )
-from tests.disasters.nodes import Node
-from tests.disasters.pictures import INBOX, Live, Mail, NotWholeError, Picture
-from tests.disasters.product import GROUP, NotArchivedError, damage_store, keeps_aside
+from tests.sim.disasters.nodes import Node
+from tests.sim.disasters.pictures import INBOX, Live, Mail, NotWholeError, Picture
+from tests.sim.disasters.product import GROUP, NotArchivedError, damage_store, keeps_aside
 
 from mailraft.client.results import NewMessage
 from mailraft.wire import tokens

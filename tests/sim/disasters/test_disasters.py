@@ -9,16 +9,16 @@ import subprocess
 import sys
 
 import pytest
-from tests.disasters.histories import draw_plan, run
-from tests.disasters.mutants import MUTANTS, Mutant, find
-from tests.disasters.run import story
-from tests.disasters.shrink import shrink
+from tests.sim.disasters.histories import draw_plan, run
+from tests.sim.disasters.mutants import MUTANTS, Mutant, find
+from tests.sim.disasters.run import story
+from tests.sim.disasters.shrink import shrink
 
 SEEDS = int(os.environ.get("MAILRAFT_DISASTERS", "30"))
 MUTANT_SEEDS = 40
 
 TELLS = """
-from tests.disasters.histories import draw_plan, run
+from tests.sim.disasters.histories import draw_plan, run
 print(*run(draw_plan(7)).story, sep="\\n")
 """
 

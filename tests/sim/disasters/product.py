@@ -9,9 +9,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from unittest import mock
 
-from tests.disasters.calls import BackupNodes, Before, Client, context
-from tests.disasters.cluster import Cluster
-from tests.disasters.nodes import GROUP, Node
+from tests.sim.disasters.calls import BackupNodes, Before, Client, context
+from tests.sim.disasters.cluster import Cluster
+from tests.sim.disasters.nodes import GROUP, Node
 
 from mailraft.cluster.backup import create, nodes
 from mailraft.cluster.backup.format.manifest import Manifest, backups
