@@ -22,7 +22,7 @@ PROTO_ROOMS := v1 internal
 # Folders that hold Python, as far as they exist. Tests of `make test` take < 10 minutes on 2 cores.
 PYTHON_FOLDERS := $(wildcard proto wire node router client gateway cluster examples tests bench tools setup.py)
 IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim tests/sim/disasters tests/contract/security \
-	tests/golden tests/imap_model)
+	tests/golden tests/sim/imap_model)
 # `make cluster` has the long ones of real processes.
 LONG_CLUSTER_TESTS := $(foreach subject,backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
 	tests/cluster/test_$(subject).py)
@@ -141,7 +141,7 @@ interop: $(VENV) ## test a gateway behind Postfix, and compare its responses wit
 
 .PHONY: imap-model
 imap-model: $(VENV) ## check random IMAP clients on two gateways against a model: MINUTES=60, SEED
-	@$(BIN)/python -m tests.imap_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.sim.imap_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: imap-dovecot
 imap-dovecot: $(VENV) ## send random commands to a gateway and to Dovecot (as root): MINUTES=60, SEED

@@ -7,8 +7,8 @@ import random
 import re
 from collections.abc import Sequence
 
-from tests.imap_model.client import Client, expand, flags_in, number_after
-from tests.imap_model.model import DELETED, Flags, Mailbox, Membership, Message, Report, stored
+from tests.sim.imap_model.client import Client, expand, flags_in, number_after
+from tests.sim.imap_model.model import DELETED, Flags, Mailbox, Membership, Message, Report, stored
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole
 from mailraft.cluster.ops.rename import Renaming

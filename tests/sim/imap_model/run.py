@@ -1,4 +1,4 @@
-"""Runs the IMAP model test: `python -m tests.imap_model.run --minutes 60 --seed 7`.
+"""Runs the IMAP model test: `python -m tests.sim.imap_model.run --minutes 60 --seed 7`.
 
 A seed determines the operations. Steps in which clients race also depend on timing.
 """
@@ -15,8 +15,8 @@ import time
 import traceback
 from pathlib import Path
 
-from tests.imap_model.model import Report
-from tests.imap_model.scenario import Scenario
+from tests.sim.imap_model.model import Report
+from tests.sim.imap_model.scenario import Scenario
 
 import imap_gateway
 from mailraft.client import AsyncClient

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from tests.imap_model.model import Flags, Report
+from tests.sim.imap_model.model import Flags, Report
 
 from imap_gateway import PASSWORD
 from imap_talk import Talk

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.imap_model.model import Report
-from tests.imap_model.run import run_scenario
+from tests.sim.imap_model.model import Report
+from tests.sim.imap_model.run import run_scenario
 
 
 @pytest.mark.timeout(180)
