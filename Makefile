@@ -25,8 +25,8 @@ IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim tests/sim/dis
 	tests/golden tests/sim/imap_model)
 # `make cluster` has the long ones of real processes.
 LONG_CLUSTER_TESTS := $(foreach subject,backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
-	tests/cluster/test_$(subject).py)
-CLUSTER_TESTS := $(filter-out $(LONG_CLUSTER_TESTS),$(wildcard tests/cluster/test_*.py)) \
+	tests/system/cluster/test_$(subject).py)
+CLUSTER_TESTS := $(filter-out $(LONG_CLUSTER_TESTS),$(wildcard tests/system/cluster/test_*.py)) \
 	tests/quorum/test_levels.py::test_with_one_down
 WORKERS ?= 2
 
@@ -201,7 +201,7 @@ fuzz-native: $(VENV) build/libcore-sanitized.so ## the native core beside Python
 .PHONY: roundtrip
 roundtrip: $(VENV) ## import, export and import again the mail of CORPUS on a cluster, bytes compared
 	@MAILRAFT_ROUNDTRIP_CORPUS="$${CORPUS:+$$(realpath "$$CORPUS")}" \
-		$(BIN)/python -m pytest tests/cluster/test_roundtrip.py -s
+		$(BIN)/python -m pytest tests/system/cluster/test_roundtrip.py -s
 
 .PHONY: moving
 moving: $(VENV) ## move the mail of CORPUS from Dovecot and back, and in every dialect (as root, 10 min)

@@ -1,7 +1,7 @@
 """The store under test: a state machine alone, and a whole node that is asked over gRPC.
 
 MAILRAFT_CONTRACT_LEVELS=machine leaves the node out, as the mutants do. Drivers of a cluster are in
-tests/cluster.
+tests/system/cluster.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ import pytest
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PRINTED_ADDRESS, PRINTED_CERTS = "127.0.0.1:7400", ".mailraft/certs"
 
 

@@ -20,7 +20,7 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 
 COMMAND = (sys.executable, "-m", "mailraft.cluster.cli")
 DEADLINE_S = 60.0
-PAGE = (Path(__file__).parents[2] / "docs/json.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/json.md").read_text("utf-8")
 DOCUMENTED = {
     name: json.loads(text)
     for name, text in re.findall(

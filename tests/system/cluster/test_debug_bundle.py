@@ -14,7 +14,7 @@ import commands
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster
 
-CORPUS = Path(__file__).parents[1] / "data"
+CORPUS = Path(__file__).parents[2] / "data"
 ACCOUNTS = ("ada.lovelace@example.org", "charles.babbage")
 # What mail and this program both say is no sign of anything.
 WORD_CHARS_MIN = 12
@@ -36,7 +36,7 @@ async def filled(client: AsyncClient) -> set[bytes]:
 
 def known_words() -> bytes:
     """Of this program and its surroundings: method names, header names, metrics."""
-    root = Path(__file__).parents[2]
+    root = Path(__file__).parents[3]
     code = b"".join(
         path.read_bytes()
         for room in ("node", "router", "client", "cluster", "proto")

@@ -7,7 +7,7 @@ import json
 from contextlib import aclosing
 
 import pytest
-from tests.cluster.test_local import mailraft
+from tests.system.cluster.test_local import mailraft
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.migrate.corpus import default_path
