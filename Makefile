@@ -88,12 +88,12 @@ cluster: $(VENV) ## run the long tests of real processes: growing, leaders, rota
 
 .PHONY: faults
 faults: $(VENV) ## inject faults into real clusters (slow)
-	@$(BIN)/python -m pytest tests/faults
+	@$(BIN)/python -m pytest tests/system/faults
 
 .PHONY: hostile
 hostile: $(VENV) ## fuzzed and hostile input at every port of real processes: HOSTILE=how many (5 min)
 	@MAILRAFT_HOSTILE_CALLS=$(HOSTILE) MAILRAFT_FUZZ_SEED=$(SEED0) \
-		$(BIN)/python -m pytest tests/faults/test_hostile.py -s
+		$(BIN)/python -m pytest tests/system/faults/test_hostile.py -s
 
 .PHONY: readers
 readers: $(VENV) ## random calls beside a model, with readers that follow, while processes die: MINUTES=60

@@ -20,7 +20,7 @@ from random import Random
 from statistics import median
 from typing import Any
 
-from tests.faults.network import ProxiedCluster, both_ways
+from tests.system.faults.network import ProxiedCluster, both_ways
 
 from bench import figures
 from bench.harness import Work, percentile, run

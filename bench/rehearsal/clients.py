@@ -17,8 +17,8 @@ from random import Random
 from types import TracebackType
 from typing import Self
 
-from tests.faults.checker import Broken, Stored, check
-from tests.faults.history import History, Kind, Operation, Outcome
+from tests.system.faults.checker import Broken, Stored, check
+from tests.system.faults.history import History, Kind, Operation, Outcome
 
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.client.options import MessageOrder

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.faults.armed import ArmedChild
+from tests.system.faults.armed import ArmedChild
 
 import dashboard
 from mailraft.cluster.ops.local import ports

@@ -12,9 +12,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.faults.network import ProxiedCluster, both_ways
 from tests.quorum.cells import leader_and_others
 from tests.quorum.mutant_node import MutantChild
+from tests.system.faults.network import ProxiedCluster, both_ways
 
 from mailraft.cluster.ops.local.cluster import LocalOptions
 

@@ -8,9 +8,9 @@ from collections import Counter
 from dataclasses import dataclass
 from random import Random
 
-from tests.faults.checker import Violation, check
-from tests.faults.history import History, Kind, Outcome
-from tests.faults.load import ACCOUNTS, CLIENTS, Load, seen
+from tests.system.faults.checker import Violation, check
+from tests.system.faults.history import History, Kind, Outcome
+from tests.system.faults.load import ACCOUNTS, CLIENTS, Load, seen
 
 from mailraft.client import Consistency, MailraftError
 from mailraft.client.options import MessageOrder, ReadArgs

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from tests.faults.network import ProxiedCluster, both_ways
 from tests.quorum.cells import (
     ACCEPTED,
     ALICE,
@@ -37,6 +36,7 @@ from tests.quorum.cells import (
     short,
     write,
 )
+from tests.system.faults.network import ProxiedCluster, both_ways
 
 from mailraft.client import AsyncClient, Consistency, LevelNotMetError, errors
 

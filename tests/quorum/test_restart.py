@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.faults.network import ProxiedCluster, both_ways
 from tests.quorum.cells import (
     ACCEPTED,
     ALICE,
@@ -26,6 +25,7 @@ from tests.quorum.cells import (
     write,
 )
 from tests.quorum.level_faults import mutated
+from tests.system.faults.network import ProxiedCluster, both_ways
 
 from mailraft.client import AsyncClient, LevelNotMetError, errors
 from mailraft.client.session import Session

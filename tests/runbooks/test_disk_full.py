@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.faults.test_disk_full import (
+from tests.runbooks.conftest import Site
+from tests.system.faults.test_disk_full import (
     ACCOUNTS,
     FOR_MAIL_BYTES,
     MESSAGE_BYTES,
@@ -16,7 +17,6 @@ from tests.faults.test_disk_full import (
     small,
     takes_mail_again,
 )
-from tests.runbooks.conftest import Site
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 

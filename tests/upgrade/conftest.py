@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
-from tests.faults.rows import ROWS, table
+from tests.system.faults.rows import ROWS, table
 from tests.upgrade.release import Installed, last_release
 
 

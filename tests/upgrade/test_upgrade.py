@@ -11,11 +11,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from pathlib import Path
 
 import pytest
-from tests.faults import armed
-from tests.faults.history import History
-from tests.faults.load import Load
-from tests.faults.rows import judge
-from tests.faults.test_growing_and_shrinking import p99_ms
+from tests.system.faults import armed
+from tests.system.faults.history import History
+from tests.system.faults.load import Load
+from tests.system.faults.rows import judge
+from tests.system.faults.test_growing_and_shrinking import p99_ms
 from tests.upgrade.release import Installed
 from tests.upgrade.versions import (
     BEFORE,

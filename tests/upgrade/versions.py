@@ -7,7 +7,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 
-from tests.faults import armed
+from tests.system.faults import armed
 
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.ops.local.child import Child

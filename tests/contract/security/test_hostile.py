@@ -1,4 +1,4 @@
-"""A short part of row 14 (tests/faults/test_hostile.py has all of it), and that it would see."""
+"""A short part of row 14 (tests/system/faults/test_hostile.py has all of it), and that it would see."""
 
 from __future__ import annotations
 

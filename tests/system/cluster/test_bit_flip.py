@@ -1,4 +1,4 @@
-"""The short case of row 7 (tests/faults/test_bit_flips.py has every kind of file)."""
+"""The short case of row 7 (tests/system/faults/test_bit_flips.py has every kind of file)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.faults.damage import ACCOUNTS, ENDS_S, REPAIRED_S, Mail, Watched, flip
+from tests.system.faults.damage import ACCOUNTS, ENDS_S, REPAIRED_S, Mail, Watched, flip
 
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 

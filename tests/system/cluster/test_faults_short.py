@@ -1,13 +1,13 @@
-"""A short selection of `make faults` (tests/faults), for every run of the tests."""
+"""A short selection of `make faults` (tests/system/faults), for every run of the tests."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
-from tests.faults.foreign import foreign_folder_refused
-from tests.faults.load import Load
-from tests.faults.rows import judge
+from tests.system.faults.foreign import foreign_folder_refused
+from tests.system.faults.load import Load
+from tests.system.faults.rows import judge
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 

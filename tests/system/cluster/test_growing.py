@@ -8,8 +8,8 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from tests.faults.load import Load
-from tests.faults.rows import judge
+from tests.system.faults.load import Load
+from tests.system.faults.rows import judge
 
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import Enum
 from itertools import accumulate, pairwise
 
-from tests.faults.history import NEVER, History, Kind, Operation, Outcome, by_account
+from tests.system.faults.history import NEVER, History, Kind, Operation, Outcome, by_account
 
 from mailraft.client import Consistency
 

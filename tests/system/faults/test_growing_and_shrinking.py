@@ -12,9 +12,9 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from tests.faults.history import History
-from tests.faults.load import Load
-from tests.faults.rows import judge
+from tests.system.faults.history import History
+from tests.system.faults.load import Load
+from tests.system.faults.rows import judge
 
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
 import pytest
-from tests.faults.checker import Broken, check
-from tests.faults.conftest import OPTIONS
-from tests.faults.disk_trace import Dropped
-from tests.faults.load import Load
-from tests.faults.rows import judge, note
-from tests.faults.traced import TracedChild, why_no_trace
+from tests.system.faults.checker import Broken, check
+from tests.system.faults.conftest import OPTIONS
+from tests.system.faults.disk_trace import Dropped
+from tests.system.faults.load import Load
+from tests.system.faults.rows import judge, note
+from tests.system.faults.traced import TracedChild, why_no_trace
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.faults.rows import note
+from tests.system.faults.rows import note
 
 import fuzzing
 import hostile_ports

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from tests.faults.damage import (
+from tests.system.faults.damage import (
     ACCOUNTS,
     ENDS_S,
     REPAIRED_S,
@@ -21,7 +21,7 @@ from tests.faults.damage import (
     Watched,
     flip,
 )
-from tests.faults.rows import note
+from tests.system.faults.rows import note
 
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.faults.disk_trace import CALLS, Dropped, PowerCut
+from tests.system.faults.disk_trace import CALLS, Dropped, PowerCut
 
 from mailraft.cluster.ops.local.child import Child
 

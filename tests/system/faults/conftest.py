@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.faults.armed import ArmedChild
-from tests.faults.network import ProxiedCluster
-from tests.faults.rows import ROWS, table
+from tests.system.faults.armed import ArmedChild
+from tests.system.faults.network import ProxiedCluster
+from tests.system.faults.rows import ROWS, table
 
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 

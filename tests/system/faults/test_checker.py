@@ -6,8 +6,8 @@ import time
 from random import Random
 
 import pytest
-from tests.faults.checker import Broken, Stored, check
-from tests.faults.history import NEVER, History, Kind, Operation, Outcome
+from tests.system.faults.checker import Broken, Stored, check
+from tests.system.faults.history import NEVER, History, Kind, Operation, Outcome
 
 from mailraft.client import Consistency
 

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.faults.armed import ArmedChild
-from tests.faults.load import Load, serves
-from tests.faults.rows import judge
+from tests.system.faults.armed import ArmedChild
+from tests.system.faults.load import Load, serves
+from tests.system.faults.rows import judge
 
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions

@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.faults.rows import ROWS
+from tests.system.faults.rows import ROWS
 
 from mailraft.client.ids import request_ids
 from mailraft.cluster.ops.local.child import Child

@@ -9,10 +9,10 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from tests.faults.clocks import SEEN_S, JumpingChild, faketime_library
-from tests.faults.conftest import OPTIONS
-from tests.faults.load import ACCOUNTS, WHOLE_PAGE, Load, serves
-from tests.faults.rows import judge, note
+from tests.system.faults.clocks import SEEN_S, JumpingChild, faketime_library
+from tests.system.faults.conftest import OPTIONS
+from tests.system.faults.load import ACCOUNTS, WHOLE_PAGE, Load, serves
+from tests.system.faults.rows import judge, note
 
 from mailraft.client import Consistency
 from mailraft.client.options import MessageOrder

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from tests.faults.rows import note
+from tests.system.faults.rows import note
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.options import ReadArgs

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from tests.faults.checker import Broken, check
-from tests.faults.load import Load
+from tests.system.faults.checker import Broken, check
+from tests.system.faults.load import Load
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from tests.faults.armed import ArmedChild
-from tests.faults.load import Load, serves
-from tests.faults.rows import SERVES_AGAIN_S, judge
+from tests.system.faults.armed import ArmedChild
+from tests.system.faults.load import Load, serves
+from tests.system.faults.rows import SERVES_AGAIN_S, judge
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.common import failpoints

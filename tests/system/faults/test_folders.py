@@ -7,9 +7,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.faults.foreign import foreign_folder_refused
-from tests.faults.load import Load, serves
-from tests.faults.rows import judge, note
+from tests.system.faults.foreign import foreign_folder_refused
+from tests.system.faults.load import Load, serves
+from tests.system.faults.rows import judge, note
 
 from mailraft.client import MailraftError
 from mailraft.cluster.ops.local.cluster import LocalCluster

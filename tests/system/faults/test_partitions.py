@@ -6,9 +6,9 @@ import asyncio
 from random import Random
 
 import pytest
-from tests.faults.load import Load
-from tests.faults.network import Direction, ProxiedCluster, both_ways
-from tests.faults.rows import judge
+from tests.system.faults.load import Load
+from tests.system.faults.network import Direction, ProxiedCluster, both_ways
+from tests.system.faults.rows import judge
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 

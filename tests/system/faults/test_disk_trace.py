@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.faults.disk_trace import Dropped, PowerCut
+from tests.system.faults.disk_trace import Dropped, PowerCut
 
 OPEN = '7 openat(AT_FDCWD</x>, "{f}", O_WRONLY|O_CREAT|O_CLOEXEC, 0644) = 9<{f}>\n'
 NAMED = "7 fsync(4<{d}>) = 0\n"

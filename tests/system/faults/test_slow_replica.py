@@ -13,8 +13,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from tests.faults.armed import ArmedChild
-from tests.faults.rows import ROWS
+from tests.system.faults.armed import ArmedChild
+from tests.system.faults.rows import ROWS
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
