@@ -27,7 +27,7 @@ IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim tests/sim/dis
 LONG_CLUSTER_TESTS := $(foreach subject,backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
 	tests/system/cluster/test_$(subject).py)
 CLUSTER_TESTS := $(filter-out $(LONG_CLUSTER_TESTS),$(wildcard tests/system/cluster/test_*.py)) \
-	tests/quorum/test_levels.py::test_with_one_down
+	tests/system/quorum/test_levels.py::test_with_one_down
 WORKERS ?= 2
 
 SEEDS ?= 150
@@ -101,7 +101,7 @@ readers: $(VENV) ## random calls beside a model, with readers that follow, while
 
 .PHONY: quorum
 quorum: $(VENV) ## prove every cell of the consistency menu under faults, and judge histories (slow)
-	@$(BIN)/python -m pytest tests/quorum tests/sim/test_quorum_reads.py
+	@$(BIN)/python -m pytest tests/system/quorum tests/sim/test_quorum_reads.py
 
 BENCH_OPTIONS = $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(ROWS),--rows $(ROWS)) \
 	$${AGAINST:+--against "$$AGAINST"} $(if $(REQUESTS),--requests $(REQUESTS)) \

@@ -12,9 +12,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.quorum.cells import leader_and_others
-from tests.quorum.mutant_node import MutantChild
 from tests.system.faults.network import ProxiedCluster, both_ways
+from tests.system.quorum.cells import leader_and_others
+from tests.system.quorum.mutant_node import MutantChild
 
 from mailraft.cluster.ops.local.cluster import LocalOptions
 
@@ -93,7 +93,7 @@ async def _cut(cluster: ProxiedCluster, node: int, others: list[int]) -> None:
 async def mutated(
     mutant: str, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[ProxiedCluster]:
-    """A cluster whose nodes break a promise (tests/quorum/mutant_node.py)."""
+    """A cluster whose nodes break a promise (tests/system/quorum/mutant_node.py)."""
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", partial(MutantChild, mutant))
     async with ProxiedCluster(folder, LocalOptions(shards=1)) as cluster:
         await cluster.wait_ready()

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.quorum.cells import connected
-from tests.quorum.rows import ROWS, table
 from tests.system.faults.network import ProxiedCluster
+from tests.system.quorum.cells import connected
+from tests.system.quorum.rows import ROWS, table
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions

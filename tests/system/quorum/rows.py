@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.quorum.level_load import LEVELS, Verdict
 from tests.system.faults.history import Kind
+from tests.system.quorum.level_load import LEVELS, Verdict
 
 HEADER = ("under load", "writes", *(level.name for level in LEVELS), "violations")
 ROWS: list[tuple[str, ...]] = []

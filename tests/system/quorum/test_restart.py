@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.quorum.cells import (
+from tests.system.faults.network import ProxiedCluster, both_ways
+from tests.system.quorum.cells import (
     ACCEPTED,
     ALICE,
     LOCAL,
@@ -24,8 +25,7 @@ from tests.quorum.cells import (
     leader_and_others,
     write,
 )
-from tests.quorum.level_faults import mutated
-from tests.system.faults.network import ProxiedCluster, both_ways
+from tests.system.quorum.level_faults import mutated
 
 from mailraft.client import AsyncClient, LevelNotMetError, errors
 from mailraft.client.session import Session

@@ -9,7 +9,7 @@ import time
 from typing import Any
 
 import pytest
-from tests.quorum.cells import (
+from tests.system.quorum.cells import (
     ACCEPTED,
     ALICE,
     BOUNDED,
@@ -34,7 +34,7 @@ from tests.quorum.cells import (
     until_met,
     write,
 )
-from tests.quorum.level_faults import frozen
+from tests.system.quorum.level_faults import frozen
 
 from mailraft.client import AsyncClient, Consistency, LevelNotMetError, errors
 from mailraft.cluster.ops.local.cluster import LocalCluster

@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from tests.quorum.cells import (
+from tests.system.faults.network import ProxiedCluster, both_ways
+from tests.system.quorum.cells import (
     ACCEPTED,
     ALICE,
     BOUND_MS,
@@ -36,7 +37,6 @@ from tests.quorum.cells import (
     short,
     write,
 )
-from tests.system.faults.network import ProxiedCluster, both_ways
 
 from mailraft.client import AsyncClient, Consistency, LevelNotMetError, errors
 

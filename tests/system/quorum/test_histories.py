@@ -7,11 +7,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.quorum import level_faults, rows
-from tests.quorum.level_faults import FAULTS, Fault
-from tests.quorum.level_load import LevelLoad, Verdict
 from tests.system.faults.checker import Broken
 from tests.system.faults.network import ProxiedCluster
+from tests.system.quorum import level_faults, rows
+from tests.system.quorum.level_faults import FAULTS, Fault
+from tests.system.quorum.level_load import LevelLoad, Verdict
 
 from mailraft.client import Consistency
 
