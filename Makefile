@@ -97,7 +97,7 @@ hostile: $(VENV) ## fuzzed and hostile input at every port of real processes: HO
 
 .PHONY: readers
 readers: $(VENV) ## random calls beside a model, with readers that follow, while processes die: MINUTES=60
-	@PYTHONPATH=tests/support $(BIN)/python -m tests.readers.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.readers.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: quorum
 quorum: $(VENV) ## prove every cell of the consistency menu under faults, and judge histories (slow)

@@ -6,8 +6,8 @@ import random
 from pathlib import Path
 
 import pytest
-from tests.readers.report import Report
-from tests.readers.run import run
+from tests.system.readers.report import Report
+from tests.system.readers.run import run
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(240)]
 

@@ -6,9 +6,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.readers.report import Report
-from tests.readers.run import run
 from tests.system.quorum.mutant_node import MutantChild
+from tests.system.readers.report import Report
+from tests.system.readers.run import run
 
 from mailraft.client import Session, noting
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any
 
-from tests.readers.reading import Reader, Shown
-from tests.readers.versions import EVER, Mail, Version, box_told, differences, mail_told
+from tests.system.readers.reading import Reader, Shown
+from tests.system.readers.versions import EVER, Mail, Version, box_told, differences, mail_told
 
 from mailraft.client import MessageOrder
 from mailraft.v1 import message_pb2, search_pb2

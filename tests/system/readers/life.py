@@ -12,11 +12,19 @@ from dataclasses import fields, replace
 from random import Random
 from typing import Any
 
-from tests.readers.asking import Asked, answer, asked
-from tests.readers.choosing import Chooser
-from tests.readers.doors import Door, now_s
-from tests.readers.report import Report, Steps
-from tests.readers.versions import LIFE, Points, Version, Versions, gone_after, life_of, version_of
+from tests.system.readers.asking import Asked, answer, asked
+from tests.system.readers.choosing import Chooser
+from tests.system.readers.doors import Door, now_s
+from tests.system.readers.report import Report, Steps
+from tests.system.readers.versions import (
+    LIFE,
+    Points,
+    Version,
+    Versions,
+    gone_after,
+    life_of,
+    version_of,
+)
 
 import mailbox_driver as d
 from mail_model import Account, MailModel

@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import aclosing
 
-from tests.readers.doors import now_s
-from tests.readers.life import PASSING, Life
-from tests.readers.versions import EVER, LIFE, Version, differences, life_of
+from tests.system.readers.doors import now_s
+from tests.system.readers.life import PASSING, Life
+from tests.system.readers.versions import EVER, LIFE, Version, differences, life_of
 
 from mailraft.client import AsyncClient, Consistency, ObjectType
 from mailraft.v1 import change_pb2

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
-from tests.readers.asking import Asked
-from tests.readers.doors import Door, now_s
-from tests.readers.life import PASSING, Life
-from tests.readers.versions import EVER, Version, gone_after, life_of
+from tests.system.readers.asking import Asked
+from tests.system.readers.doors import Door, now_s
+from tests.system.readers.life import PASSING, Life
+from tests.system.readers.versions import EVER, Version, gone_after, life_of
 
 from mailraft.client import Consistency, MailraftError, errors
 from mailraft.node.common.interfaces import replica_id

@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from random import Random
 
-from tests.readers import pages
-from tests.readers.doors import DEADLINE_S, Door
-from tests.readers.following import CAUGHT_UP_S, BoxFollower, Follower, Watcher
-from tests.readers.life import EndedError, Life
-from tests.readers.reading import NODES, PINNED_DEADLINE_S, Reader
-from tests.readers.report import Report
-from tests.readers.whole import Index
+from tests.system.readers import pages
+from tests.system.readers.doors import DEADLINE_S, Door
+from tests.system.readers.following import CAUGHT_UP_S, BoxFollower, Follower, Watcher
+from tests.system.readers.life import EndedError, Life
+from tests.system.readers.reading import NODES, PINNED_DEADLINE_S, Reader
+from tests.system.readers.report import Report
+from tests.system.readers.whole import Index
 
 import mailbox_driver as d
 from mail_model import INBOX

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from tests.readers import doors, storm
-from tests.readers.report import Report
-from tests.readers.story import Story
-from tests.readers.whole import count_accounts
+from tests.system.readers import doors, storm
+from tests.system.readers.report import Report
+from tests.system.readers.story import Story
+from tests.system.readers.whole import count_accounts
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions

@@ -5,9 +5,18 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing
 
-from tests.readers.doors import now_s
-from tests.readers.reading import Reader, Shown
-from tests.readers.versions import EVER, LIFE, Box, Mail, Version, differences, life_of, plain
+from tests.system.readers.doors import now_s
+from tests.system.readers.reading import Reader, Shown
+from tests.system.readers.versions import (
+    EVER,
+    LIFE,
+    Box,
+    Mail,
+    Version,
+    differences,
+    life_of,
+    plain,
+)
 
 from mailraft.client import AsyncClient, ObjectType
 from mailraft.v1 import change_pb2

@@ -7,7 +7,7 @@ import os
 import signal
 from random import Random
 
-from tests.readers.report import Report
+from tests.system.readers.report import Report
 
 from mailraft.cluster.errors import NotReadyError
 from mailraft.cluster.ops.local.child import Child
