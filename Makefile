@@ -162,7 +162,7 @@ upgrade: $(VENV) ## roll the last release to this tree and back under load, lead
 
 .PHONY: runbooks
 runbooks: $(VENV) ## do what docs/runbooks say, on real processes to which it has happened (< 10 min)
-	@$(BIN)/python -m pytest tests/runbooks -s
+	@$(BIN)/python -m pytest tests/system/runbooks -s
 
 .PHONY: sim
 sim: $(VENV) ## simulate more histories: SEEDS=how many, SEED0=the first

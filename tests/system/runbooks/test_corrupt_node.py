@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.runbooks.conftest import Site, site_of
 from tests.system.faults.damage import ACCOUNTS, Mail, SmallMemoryChild, Watched, flip
+from tests.system.runbooks.conftest import Site, site_of
 
 from mailraft.cluster.ops.local.cluster import LocalOptions
 

@@ -7,9 +7,9 @@ import shutil
 
 import pytest
 from tests.backup.test_backup import reached_ms, until_archived
-from tests.runbooks.arriving import Arriving, account_for
-from tests.runbooks.conftest import Site
-from tests.runbooks.mailing import check, delivered, listed, more
+from tests.system.runbooks.arriving import Arriving, account_for
+from tests.system.runbooks.conftest import Site
+from tests.system.runbooks.mailing import check, delivered, listed, more
 
 import commands
 from mailraft.cluster.backup.when import when

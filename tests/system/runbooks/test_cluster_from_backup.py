@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from tests.backup.test_backup import reached_ms, until_archived
-from tests.runbooks.arriving import Arriving, account_for
-from tests.runbooks.conftest import site_of
+from tests.system.runbooks.arriving import Arriving, account_for
+from tests.system.runbooks.conftest import site_of
 
 import commands
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions

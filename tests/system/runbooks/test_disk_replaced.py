@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.runbooks.conftest import Site
-from tests.runbooks.mailing import check, delivered, more
+from tests.system.runbooks.conftest import Site
+from tests.system.runbooks.mailing import check, delivered, more
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 

@@ -6,8 +6,8 @@ import asyncio
 import datetime as dt
 
 import pytest
-from tests.runbooks.conftest import Site
-from tests.runbooks.mailing import check, delivered, more
+from tests.system.runbooks.conftest import Site
+from tests.system.runbooks.mailing import check, delivered, more
 
 from mailraft.cluster.ops.certs import authority
 from mailraft.wire.server.access import role_of

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.runbooks.conftest import Site
 from tests.system.faults.test_disk_full import (
     ACCOUNTS,
     FOR_MAIL_BYTES,
@@ -17,6 +16,7 @@ from tests.system.faults.test_disk_full import (
     small,
     takes_mail_again,
 )
+from tests.system.runbooks.conftest import Site
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 

@@ -7,8 +7,8 @@ import datetime as dt
 
 import pytest
 from tests.backup.test_backup import until_archived
-from tests.runbooks.arriving import Arriving, account_for
-from tests.runbooks.conftest import Site
+from tests.system.runbooks.arriving import Arriving, account_for
+from tests.system.runbooks.conftest import Site
 
 import commands
 from mailraft.client import AsyncClient, MessageView
