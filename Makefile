@@ -128,7 +128,7 @@ compare-deps: $(VENV) ## install the peers of `make compare` from Debian's packa
 
 .PHONY: alerts
 alerts: $(VENV) ## a real Prometheus scrapes a cluster with faults: do the right alerts fire? (4 min)
-	@$(BIN)/python -m pytest tests/alerts -s
+	@$(BIN)/python -m pytest tests/system/alerts -s
 
 .PHONY: mail-programs
 mail-programs: $(VENV) ## mbsync, offlineimap, neomutt, curl and imapclient at a gateway; two gateways at once

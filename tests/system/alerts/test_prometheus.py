@@ -26,7 +26,7 @@ from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.wire import errors
 
-RULES = Path(__file__).parents[2] / "deploy/observability/alerts.yml"
+RULES = Path(__file__).parents[3] / "deploy/observability/alerts.yml"
 ACCOUNTS = [f"user{number}" for number in range(6)]
 QUIET_S = 40.0
 FIRES_WITHIN_S = 120.0
