@@ -154,7 +154,7 @@ imaptest: $(VENV) ## run the scripted tests of Dovecot's imaptest: IMAPTEST=path
 
 .PHONY: backup
 backup: $(VENV) ## destroy a cluster under load and restore it; an account at 20 random times (5 min)
-	@$(BIN)/python -m pytest tests/backup -s
+	@$(BIN)/python -m pytest tests/system/backup -s
 
 .PHONY: upgrade
 upgrade: $(VENV) ## roll the last release to this tree and back under load, leaders on either side (5 min)

@@ -6,7 +6,7 @@ import asyncio
 import datetime as dt
 
 import pytest
-from tests.backup.test_backup import until_archived
+from tests.system.backup.test_backup import until_archived
 from tests.system.runbooks.arriving import Arriving, account_for
 from tests.system.runbooks.conftest import Site
 

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.backup.test_backup import reached_ms, until_archived
+from tests.system.backup.test_backup import reached_ms, until_archived
 from tests.system.runbooks.arriving import Arriving, account_for
 from tests.system.runbooks.conftest import site_of
 

@@ -6,7 +6,7 @@ import asyncio
 import shutil
 
 import pytest
-from tests.backup.test_backup import reached_ms, until_archived
+from tests.system.backup.test_backup import reached_ms, until_archived
 from tests.system.runbooks.arriving import Arriving, account_for
 from tests.system.runbooks.conftest import Site
 from tests.system.runbooks.mailing import check, delivered, listed, more
