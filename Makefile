@@ -158,7 +158,7 @@ backup: $(VENV) ## destroy a cluster under load and restore it; an account at 20
 
 .PHONY: upgrade
 upgrade: $(VENV) ## roll the last release to this tree and back under load, leaders on either side (5 min)
-	@$(BIN)/python -m pytest tests/upgrade -s
+	@$(BIN)/python -m pytest tests/compat/upgrade -s
 
 .PHONY: runbooks
 runbooks: $(VENV) ## do what docs/runbooks say, on real processes to which it has happened (< 10 min)

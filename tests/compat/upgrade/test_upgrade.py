@@ -11,13 +11,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from pathlib import Path
 
 import pytest
-from tests.system.faults import armed
-from tests.system.faults.history import History
-from tests.system.faults.load import Load
-from tests.system.faults.rows import judge
-from tests.system.faults.test_growing_and_shrinking import p99_ms
-from tests.upgrade.release import Installed
-from tests.upgrade.versions import (
+from tests.compat.upgrade.release import Installed
+from tests.compat.upgrade.versions import (
     BEFORE,
     TREE,
     VersionedChild,
@@ -26,6 +21,11 @@ from tests.upgrade.versions import (
     lead_from_all,
     until,
 )
+from tests.system.faults import armed
+from tests.system.faults.history import History
+from tests.system.faults.load import Load
+from tests.system.faults.rows import judge
+from tests.system.faults.test_growing_and_shrinking import p99_ms
 
 from mailraft.cluster.ops.local.cluster import LocalOptions
 from mailraft.cluster.ops.operator import Operator

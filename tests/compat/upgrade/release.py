@@ -13,7 +13,7 @@ from pathlib import Path
 
 from releases import CHANGELOG, last_released
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 INSTALL_DEADLINE_S = 600.0
 
 

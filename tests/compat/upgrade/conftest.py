@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 import pytest
+from tests.compat.upgrade.release import Installed, last_release
 from tests.system.faults.rows import ROWS, table
-from tests.upgrade.release import Installed, last_release
 
 
 @pytest.fixture(scope="session", autouse=True)
