@@ -137,7 +137,7 @@ mail-programs: $(VENV) ## mbsync, offlineimap, neomutt, curl and imapclient at a
 # These need root, and Debian's postfix and dovecot-imapd. They start private instances of both.
 .PHONY: interop
 interop: $(VENV) ## test a gateway behind Postfix, and compare its responses with Dovecot's (as root)
-	@$(BIN)/python -m pytest tests/postfix tests/dovecot
+	@$(BIN)/python -m pytest tests/compat/postfix tests/dovecot
 
 .PHONY: imap-model
 imap-model: $(VENV) ## check random IMAP clients on two gateways against a model: MINUTES=60, SEED

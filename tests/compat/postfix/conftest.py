@@ -16,7 +16,7 @@ import postfix_instance
 from mailraft.client import AsyncClient
 from mailraft.gateway.server import Gateway, GatewayOptions
 
-GUIDE = Path(__file__).parents[2] / "docs" / "mail-server.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "mail-server.md"
 DOMAINS = ("example.org", "example.net", "xn--bcher-kva.example", "bücher.example")
 DOCUMENTED_PORTS = {"lmtp": 2424, "postfix_maps": 2425, "postfix_sasl": 2426}
 
