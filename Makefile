@@ -137,7 +137,7 @@ mail-programs: $(VENV) ## mbsync, offlineimap, neomutt, curl and imapclient at a
 # These need root, and Debian's postfix and dovecot-imapd. They start private instances of both.
 .PHONY: interop
 interop: $(VENV) ## test a gateway behind Postfix, and compare its responses with Dovecot's (as root)
-	@$(BIN)/python -m pytest tests/compat/postfix tests/dovecot
+	@$(BIN)/python -m pytest tests/compat/postfix tests/compat/dovecot
 
 .PHONY: imap-model
 imap-model: $(VENV) ## check random IMAP clients on two gateways against a model: MINUTES=60, SEED
@@ -145,7 +145,7 @@ imap-model: $(VENV) ## check random IMAP clients on two gateways against a model
 
 .PHONY: imap-dovecot
 imap-dovecot: $(VENV) ## send random commands to a gateway and to Dovecot (as root): MINUTES=60, SEED
-	@$(BIN)/python -m tests.dovecot.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.compat.dovecot.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: imaptest
 imaptest: $(VENV) ## run the scripted tests of Dovecot's imaptest: IMAPTEST=path to your binary

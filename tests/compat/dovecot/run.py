@@ -1,4 +1,4 @@
-"""A long comparison with Dovecot: python -m tests.dovecot.run --minutes 60."""
+"""A long comparison with Dovecot: python -m tests.compat.dovecot.run --minutes 60."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.dovecot.server import unavailable_reason
+from tests.compat.dovecot.server import unavailable_reason
 
 
 async def _run(seed: int, minutes: float, verbose: bool) -> int:
     # pytest puts the shared test helpers on the path; a plain interpreter does not.
-    sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
-    both_servers = importlib.import_module("tests.dovecot.comparison").both_servers
+    sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
+    both_servers = importlib.import_module("tests.compat.dovecot.comparison").both_servers
     print(f"seed {seed}", flush=True)
     with tempfile.TemporaryDirectory() as directory:
         async with both_servers(Path(directory)) as comparison:

@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from tests.dovecot.alignment import align, execute_on_copy, needs_fresh_copy, undelete_copies
-from tests.dovecot.commands import Generator, State
-from tests.dovecot.differences import Mismatch, explain
-from tests.dovecot.normalize import Facts, Normalizer
-from tests.dovecot.protocol import Client
-from tests.dovecot.server import Dovecot, dovecot
+from tests.compat.dovecot.alignment import align, execute_on_copy, needs_fresh_copy, undelete_copies
+from tests.compat.dovecot.commands import Generator, State
+from tests.compat.dovecot.differences import Mismatch, explain
+from tests.compat.dovecot.normalize import Facts, Normalizer
+from tests.compat.dovecot.protocol import Client
+from tests.compat.dovecot.server import Dovecot, dovecot
 
 import imap_gateway
 from mailraft.client import AsyncClient

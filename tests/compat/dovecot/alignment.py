@@ -5,7 +5,7 @@ differences.py gives the reasons. Without this step, every later LIST would diff
 
 from __future__ import annotations
 
-from tests.dovecot.protocol import Client, Response, parse
+from tests.compat.dovecot.protocol import Client, Response, parse
 
 
 async def align(command: str, mailraft: Client, dovecot: Client, succeeded: list[bool]) -> None:

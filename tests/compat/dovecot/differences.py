@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any
 
-from tests.dovecot.normalize import Facts
+from tests.compat.dovecot.normalize import Facts
 
 ABSENT = "(absent)"
 

@@ -1,10 +1,10 @@
-"""A short comparison with Dovecot. tests/dovecot/run.py runs a long one."""
+"""A short comparison with Dovecot. tests/compat/dovecot/run.py runs a long one."""
 
 from pathlib import Path
 
 import pytest
-from tests.dovecot.comparison import both_servers
-from tests.dovecot.server import unavailable_reason
+from tests.compat.dovecot.comparison import both_servers
+from tests.compat.dovecot.server import unavailable_reason
 
 import fuzzing
 

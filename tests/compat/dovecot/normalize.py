@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.dovecot.protocol import Response
+from tests.compat.dovecot.protocol import Response
 
 Facts = dict[tuple[Any, ...], Any]
 """Each fact has a key such as ("FETCH", 3, "FLAGS") or ("LIST", "INBOX")."""

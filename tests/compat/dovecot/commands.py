@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
-from tests.dovecot import messages
+from tests.compat.dovecot import messages
 
 # Messages are stored only in these mailboxes, which are never deleted or renamed.
 MAIL_MAILBOXES = ("INBOX", "Work", "Old")
