@@ -132,7 +132,7 @@ alerts: $(VENV) ## a real Prometheus scrapes a cluster with faults: do the right
 
 .PHONY: mail-programs
 mail-programs: $(VENV) ## mbsync, offlineimap, neomutt, curl and imapclient at a gateway; two gateways at once
-	@$(BIN)/python -m pytest tests/mail_programs -v -rs
+	@$(BIN)/python -m pytest tests/compat/mail_clients -v -rs
 
 # These need root, and Debian's postfix and dovecot-imapd. They start private instances of both.
 .PHONY: interop
@@ -150,7 +150,7 @@ imap-dovecot: $(VENV) ## send random commands to a gateway and to Dovecot (as ro
 .PHONY: imaptest
 imaptest: $(VENV) ## run the scripted tests of Dovecot's imaptest: IMAPTEST=path to your binary
 	@[ -n "$$IMAPTEST" ] || { echo "usage: make imaptest IMAPTEST=path/to/src/imaptest" >&2; exit 2; }
-	@$(BIN)/python -m pytest tests/mail_programs/test_imaptest.py -s --tb=short
+	@$(BIN)/python -m pytest tests/compat/mail_clients/test_imaptest.py -s --tb=short
 
 .PHONY: backup
 backup: $(VENV) ## destroy a cluster under load and restore it; an account at 20 random times (5 min)

@@ -184,7 +184,7 @@ def test_curl(cluster: LocalCluster, tmp_path: Path) -> None:
 def test_imapclient(imap: IMAPClient) -> None:
     """It parses what is said of every odd mail."""
     imap.create_folder("Entwürfe/alt")
-    odd = [each.read_bytes() for each in sorted((Path(__file__).parents[1] / "data").glob("*.eml"))]
+    odd = [each.read_bytes() for each in sorted((Path(__file__).parents[2] / "data").glob("*.eml"))]
     odd = [each for each in odd if b"\0" not in each]
     imap.multiappend("Entwürfe/alt", odd)
     imap.select_folder("Entwürfe/alt")

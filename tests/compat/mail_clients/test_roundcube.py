@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from tests.mail_programs.plain_gateway import plain_gateway
+from tests.compat.mail_clients.plain_gateway import plain_gateway
 
 from mailraft.client import Consistency
 

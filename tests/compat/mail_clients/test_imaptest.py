@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tests.mail_programs.plain_gateway import plain_gateway
+from tests.compat.mail_clients.plain_gateway import plain_gateway
 
 
 @pytest.fixture
