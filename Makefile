@@ -205,7 +205,7 @@ roundtrip: $(VENV) ## import, export and import again the mail of CORPUS on a cl
 
 .PHONY: moving
 moving: $(VENV) ## move the mail of CORPUS from Dovecot and back, and in every dialect (as root, 10 min)
-	@MAILRAFT_MOVING_CORPUS="$${CORPUS:+$$(realpath "$$CORPUS")}" $(BIN)/python -m pytest tests/moving -s
+	@MAILRAFT_MOVING_CORPUS="$${CORPUS:+$$(realpath "$$CORPUS")}" $(BIN)/python -m pytest tests/compat/migration -s
 
 .PHONY: coverage
 coverage: $(VENV) ## run the tests and report the lines they miss

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bench.compare.daemon import Daemon, make_folder, ready
 from imapclient import IMAPClient
-from tests.moving.store import Mail, Mails
+from tests.compat.migration.store import Mail, Mails
 
 from mailraft.cluster.ops.local.ports import choose
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from tests.moving.store import Mail, Store, compare, corpus
+from tests.compat.migration.store import Mail, Store, compare, corpus
 from tests.unit.cluster.test_reading import write
 
 pytestmark = pytest.mark.timeout(1800)

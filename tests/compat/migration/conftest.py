@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from bench.harness import local_cluster
-from tests.moving.store import Store
+from tests.compat.migration.store import Store
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from bench.compare.daemon import make_folder
 from imapclient import IMAPClient
-from tests.moving.programs import PASSWORD, Dovecot, as_served, dovecot, mutt, run
-from tests.moving.store import Mail, Mails, Store, compare, corpus
+from tests.compat.migration.programs import PASSWORD, Dovecot, as_served, dovecot, mutt, run
+from tests.compat.migration.store import Mail, Mails, Store, compare, corpus
 
 from mailraft.cluster.migrate import files
 
