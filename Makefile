@@ -14,15 +14,15 @@ MAKEFLAGS += --no-print-directory --no-builtin-rules
 
 BIN := .venv/bin
 VENV := .venv/.installed
-ROOMS := wire node router client gateway cluster
+ROOMS := wire mime node router client gateway cluster
 CORE := node/native/core
 CORE_SOURCES := $(wildcard $(CORE)/*.cpp $(CORE)/*.h $(CORE)/*/*.h)
 PROTO_ROOMS := v1 internal
 
 # Folders that hold Python, as far as they exist. Tests of `make test` take < 10 minutes on 2 cores.
-PYTHON_FOLDERS := $(wildcard proto wire node router client gateway cluster examples tests bench tools setup.py)
-IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim tests/sim/disasters tests/contract/security \
-	tests/golden tests/sim/imap_model)
+PYTHON_FOLDERS := $(wildcard proto wire mime node router client gateway cluster examples tests bench tools setup.py)
+IN_PROCESS_TESTS := $(wildcard tests/unit tests/contract tests/sim \
+	tests/golden)
 # `make cluster` has the long ones of real processes.
 LONG_CLUSTER_TESTS := $(foreach subject,backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
 	tests/system/cluster/test_$(subject).py)

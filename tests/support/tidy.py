@@ -17,6 +17,7 @@ ROOMS = {
     "mailraft.v1": "proto/mailraft/v1",
     "mailraft.internal": "proto/mailraft/internal",
     "mailraft.wire": "wire",
+    "mailraft.mime": "mime",
     "mailraft.node": "node",
     "mailraft.router": "router",
     "mailraft.client": "client",

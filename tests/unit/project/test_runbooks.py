@@ -11,7 +11,7 @@ from mailraft.cluster.cli import app
 from runbook import PAGES, steps
 
 NAMES = sorted(each.stem for each in PAGES.glob("*.md") if each.stem != "README")
-REHEARSALS = Path(__file__).parents[2] / "runbooks"
+REHEARSALS = Path(__file__).parents[2] / "system" / "runbooks"
 LINES_MAX = 90  # a page is read in a hurry
 
 
