@@ -1,4 +1,4 @@
-"""A short part of row 14 (tests/system/faults/test_hostile.py has all of it), and that it would see."""
+"""A short run of the malformed-input test in tests/system/faults/test_hostile.py."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def targets(ports: Ports) -> Targets:
     return Targets(ports.addresses, [], ports.certs, "nobody's", ACCOUNTS)
 
 
-async def test_everything_is_answered_clearly(
+async def test_every_malformed_call_gets_a_clear_error(
     ports: Ports, caplog: pytest.LogCaptureFixture
 ) -> None:
     """No handler falls over, and who means well is served afterwards."""
