@@ -119,6 +119,7 @@ MOVED_MODULES = {
     "node.operating.metrics": "node.common.metrics",
     "node.operating.sizes": "node.admin.sizes",
     "node.operating.throttle": "node.common.throttle",
+    "node.recovery.forcing": "node.consensus.forcing",
     "node.runtime.failpoints": "node.common.failpoints",
     "node.runtime.timing": "node.common.timing",
     "router.collector": "router.aio.collector",

@@ -17,10 +17,10 @@ from mailraft.cluster.backup.format.chunks import Row, rows_in
 from mailraft.cluster.backup.format.sealed import DamagedBackupError
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import backup_service_pb2_grpc, raft_pb2, snapshot_pb2
+from mailraft.node.consensus.forcing import times_forced
 from mailraft.node.engine.records import AppliedPosition
 from mailraft.node.engine.snapshot import Pack
 from mailraft.node.peers.streams import PEER_OPTIONS
-from mailraft.node.recovery.forcing import times_forced
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.channels import Channels

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from mailraft.cluster.ops.status import ClusterStatus
-from mailraft.node.recovery.forcing import history_of
+from mailraft.node.consensus.forcing import history_of
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
 _FINISHED = ("succeeded", "failed", "cancelled")

@@ -24,8 +24,8 @@ from mailraft.cluster.control.topology.leaders import spread_leaders
 from mailraft.cluster.control.topology.zones import Node, PlacementError, Topology
 from mailraft.internal.v1 import control_pb2
 from mailraft.node.common.interfaces import META_GROUP, node_of
+from mailraft.node.consensus import forcing
 from mailraft.node.peers.clocks import SKEW_MS_MAX
-from mailraft.node.recovery import forcing
 from mailraft.v1 import cluster_pb2
 
 HAND_OVERS_PER_PLAN = 4

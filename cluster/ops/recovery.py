@@ -22,7 +22,7 @@ from mailraft.cluster.ops.operator import Operator
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.internal.v1 import recovery_service_pb2_grpc
 from mailraft.node.common.interfaces import META_GROUP, GroupId, ReplicaId, node_of
-from mailraft.node.recovery import forcing
+from mailraft.node.consensus import forcing
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials

@@ -8,10 +8,10 @@ from __future__ import annotations
 import logging
 
 from mailraft.node.common.interfaces import ClusterView, GroupId, LogCorruptError
+from mailraft.node.consensus.forcing import times_forced
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.recovery.copies import Copies
-from mailraft.node.recovery.forcing import times_forced
 from mailraft.node.runtime.loop import Runtime
 
 log = logging.getLogger(__name__)

@@ -23,12 +23,12 @@ from mailraft.node.common.interfaces import (
     ReplicaId,
     replica_id,
 )
+from mailraft.node.consensus import forcing
 from mailraft.node.consensus.messages import DamagedEntryError
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.engine.snapshot import SnapshotDamagedError
-from mailraft.node.recovery import forcing
 from mailraft.node.recovery.copies import Copies, UnreadableCopyError
 from mailraft.node.recovery.copy_import import ImportedCopy, import_copy
 from mailraft.node.recovery.copy_reader import survey_of

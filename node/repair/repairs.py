@@ -14,11 +14,11 @@ from pathlib import Path
 
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import ClusterView, Configuration, GroupId
+from mailraft.node.consensus.forcing import times_forced
 from mailraft.node.engine.errors import UnknownGroupError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.recovery.copies import Copies
-from mailraft.node.recovery.forcing import times_forced
 from mailraft.node.repair.rebuild import FileDamage, has_others
 from mailraft.node.runtime.hosting import Hosting
 from mailraft.node.runtime.loop import Runtime

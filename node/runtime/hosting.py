@@ -24,11 +24,11 @@ from mailraft.node.common.interfaces import (
     Write,
     node_of,
 )
+from mailraft.node.consensus import forcing
 from mailraft.node.consensus.host import Host
 from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.mailstore import renumber
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.recovery import forcing
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 

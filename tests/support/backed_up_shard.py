@@ -23,13 +23,13 @@ from mailraft.node.common.interfaces import (
     Proposal,
     SaveHardState,
 )
+from mailraft.node.consensus import forcing
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine.records import configuration_of
 from mailraft.node.engine.snapshot import rows_of
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.maintenance import chores
-from mailraft.node.recovery import forcing
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import bodies
 from mailraft.wire.slots import SLOTS

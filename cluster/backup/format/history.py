@@ -8,7 +8,7 @@ shard was forced.
 
 from __future__ import annotations
 
-from mailraft.node.recovery import forcing
+from mailraft.node.consensus import forcing
 
 
 def history_of(index: int, configuration_version: int) -> int:

@@ -22,8 +22,8 @@ from mailraft.cluster.backup.format.manifest import Manifest
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.common.interfaces import Entry, EntryKind
+from mailraft.node.consensus.forcing import times_forced
 from mailraft.node.engine.records import configuration_of
-from mailraft.node.recovery.forcing import times_forced
 
 
 class LogBehind:

@@ -25,7 +25,7 @@ from mailraft.cluster.backup.restoring.replay import ShardAt, shard_at
 from mailraft.cluster.backup.together import together
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.internal.v1 import backup_service_pb2 as pb
-from mailraft.node.recovery.forcing import times_forced
+from mailraft.node.consensus.forcing import times_forced
 from mailraft.v1 import account_pb2, admin_pb2, cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.slots import slot_of

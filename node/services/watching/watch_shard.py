@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import Delete, Effect, Put
+from mailraft.node.consensus import forcing
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import changes_shard, queries
-from mailraft.node.recovery import forcing
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import Call

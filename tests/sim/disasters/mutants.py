@@ -19,8 +19,8 @@ from mailraft.cluster.backup.restoring import archived_log, restore
 from mailraft.cluster.backup.restoring import mailboxes as boxes
 from mailraft.cluster.backup.restoring.account_writer import AccountWriter, Manner
 from mailraft.cluster.backup.restoring.contents import Contents
+from mailraft.node.consensus import forcing
 from mailraft.node.mailstore import renumber
-from mailraft.node.recovery import forcing
 from mailraft.node.recovery.copies import Copies, Found
 from mailraft.node.runtime.hosting import Hosting
 from mailraft.wire import tokens

@@ -29,8 +29,8 @@ from mailraft.cluster.backup.stream import Put, Stream
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.ops import recovery
 from mailraft.internal.v1 import recovery_service_pb2 as pb
+from mailraft.node.consensus.forcing import times_forced
 from mailraft.node.engine.files import quarantine
-from mailraft.node.recovery.forcing import times_forced
 
 __all__ = ["GROUP", "Manifest", "NoAccountThenError", "NotArchivedError"]
 

@@ -26,6 +26,7 @@ from mailraft.node.common.interfaces import (
     replica_id,
 )
 from mailraft.node.common.metrics import NodeMetrics
+from mailraft.node.consensus.forcing import FORCED_VERSION, successor
 from mailraft.node.consensus.host import Host
 from mailraft.node.consensus.settings import Settings
 from mailraft.node.engine import keys
@@ -34,7 +35,6 @@ from mailraft.node.engine.store import COPY_FOLDER, Store
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.recovery import service as recovery
 from mailraft.node.recovery.copies import Copies
-from mailraft.node.recovery.forcing import FORCED_VERSION, successor
 from mailraft.node.recovery.removal import Removal
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.repair import repairs as repair

@@ -21,8 +21,8 @@ from mailraft.node.common.interfaces import (
     StoredLog,
     replica_id,
 )
+from mailraft.node.consensus import forcing
 from mailraft.node.consensus.host import Host
-from mailraft.node.recovery import forcing
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure, open_channel

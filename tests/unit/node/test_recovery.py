@@ -11,7 +11,7 @@ from mailraft.cluster.ops.recovery import Lost, NoSuchCopyError, condition, plan
 from mailraft.internal.v1 import meta_pb2, raft_pb2
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import META_GROUP, replica_id
-from mailraft.node.recovery.forcing import FORCED_VERSION, successor
+from mailraft.node.consensus.forcing import FORCED_VERSION, successor
 from mailraft.v1 import cluster_pb2
 from meta_driver import Meta, first_map, refused
 from seen_cluster import seen

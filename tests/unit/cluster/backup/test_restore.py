@@ -26,7 +26,7 @@ from mailraft.cluster.backup.restoring.replay import shard_at
 from mailraft.cluster.backup.restoring.restore import Target, restore_account, restore_cluster
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.recovery.forcing import FORCED_VERSION
+from mailraft.node.consensus.forcing import FORCED_VERSION
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
 from three_nodes import SHARD, all_up
