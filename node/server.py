@@ -41,6 +41,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.common.metrics import NodeCollector, NodeMetrics
 from mailraft.node.common.throttle import LoopLag, Throttle
 from mailraft.node.consensus.host import Host
+from mailraft.node.consensus.quorum_reads import Position
 from mailraft.node.consensus.settings import Settings
 from mailraft.node.engine.disk_space import (
     DiskSpace,
@@ -64,7 +65,6 @@ from mailraft.node.repair.body_audit import AuditService
 from mailraft.node.repair.rebuild import FileDamage, open_store
 from mailraft.node.repair.repairs import Repairs
 from mailraft.node.repair.scrub import BYTES_PER_S, Scrub
-from mailraft.node.replica.quorum_reads import Position
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.hosting import Hosting
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper

@@ -120,6 +120,7 @@ MOVED_MODULES = {
     "node.operating.sizes": "node.admin.sizes",
     "node.operating.throttle": "node.common.throttle",
     "node.recovery.forcing": "node.consensus.forcing",
+    "node.replica.quorum_reads": "node.consensus.quorum_reads",
     "node.runtime.failpoints": "node.common.failpoints",
     "node.runtime.timing": "node.common.timing",
     "router.collector": "router.aio.collector",

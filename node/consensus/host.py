@@ -51,9 +51,9 @@ from mailraft.node.consensus.messages import (
     SnapshotWanted,
     Stopped,
 )
+from mailraft.node.consensus.quorum_reads import Position
 from mailraft.node.consensus.raft import LEADER, surroundings
 from mailraft.node.consensus.settings import Settings
-from mailraft.node.replica.quorum_reads import Position
 
 FLUSH_MEMORY = 0.9  # of the longest wait, with each write that took less
 

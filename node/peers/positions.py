@@ -8,7 +8,7 @@ import grpc
 
 from mailraft.internal.v1 import peer_service_pb2, peer_service_pb2_grpc
 from mailraft.node.common.interfaces import ClusterView, GroupId, Peer, node_of
-from mailraft.node.replica.quorum_reads import Position
+from mailraft.node.consensus.quorum_reads import Position
 from mailraft.node.runtime.loop import Runtime
 from mailraft.wire.channels import Channels
 

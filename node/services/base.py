@@ -23,9 +23,9 @@ from google.protobuf.message import Message
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import ClusterView, GroupId, ReplicaId
+from mailraft.node.consensus.quorum_reads import Position
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.peers.agreement import Digests
-from mailraft.node.replica.quorum_reads import Position
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert
 from mailraft.node.services.turns import Step

@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import GroupId, View
+from mailraft.node.consensus import quorum_reads
 from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries
-from mailraft.node.replica import quorum_reads
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert, validate
 from mailraft.node.services.base import Call

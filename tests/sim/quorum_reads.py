@@ -10,7 +10,7 @@ from tests.sim.watch import PropertyError
 from tests.sim.world import SimNode, World
 
 from mailraft.node.common.interfaces import node_of
-from mailraft.node.replica.quorum_reads import Position, covers, freshest
+from mailraft.node.consensus.quorum_reads import Position, covers, freshest
 
 Rule = Callable[[Sequence[Position], int], bool]
 EVERY_S = 0.02

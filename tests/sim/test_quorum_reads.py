@@ -10,7 +10,7 @@ from tests.sim.histories import run_history
 from tests.sim.quorum_reads import QuorumReads, Rule
 from tests.sim.watch import PropertyError
 
-from mailraft.node.replica.quorum_reads import Position, covers
+from mailraft.node.consensus.quorum_reads import Position, covers
 
 SEEDS = max(20, int(os.environ.get("MAILRAFT_SIM_SEEDS", "100")) // 5)
 SEED0 = int(os.environ.get("MAILRAFT_SIM_SEED0", "0"))

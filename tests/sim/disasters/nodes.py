@@ -20,6 +20,7 @@ from mailraft.node.common.interfaces import (
     node_of,
 )
 from mailraft.node.consensus.messages import GroupStatus
+from mailraft.node.consensus.quorum_reads import Position
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.options import StoreOptions
@@ -27,7 +28,6 @@ from mailraft.node.recovery.copies import Copies
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.repair.rebuild import FileDamage, open_store
 from mailraft.node.repair.repairs import WHOLE_LOOKS, Repairs
-from mailraft.node.replica.quorum_reads import Position
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime.hosting import Hosting
 from mailraft.node.runtime.loop import now_s

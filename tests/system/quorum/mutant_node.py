@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from mailraft.cluster.ops.local.child import Child
+from mailraft.node.consensus import quorum_reads
 from mailraft.node.mailstore.queries import queries, search
-from mailraft.node.replica import quorum_reads
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import read_levels
 from mailraft.node.services.accounts import clearing

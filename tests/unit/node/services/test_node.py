@@ -22,8 +22,8 @@ from dict_view import DictView
 from mailraft.internal.v1 import command_pb2
 from mailraft.node import services
 from mailraft.node.common.interfaces import Configuration, DeleteBody, Entry, Peer, replica_id
+from mailraft.node.consensus.quorum_reads import Position
 from mailraft.node.mailstore.machine import MailStateMachine
-from mailraft.node.replica.quorum_reads import Position
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.services import steps
 from mailraft.v1 import (

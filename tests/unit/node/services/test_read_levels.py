@@ -20,7 +20,7 @@ from tests.unit.node.services.test_node import (
     running,
 )
 
-from mailraft.node.replica.quorum_reads import Position, covers, freshest
+from mailraft.node.consensus.quorum_reads import Position, covers, freshest
 from mailraft.node.replica.shard import REFRESH_S, Leadership, Replica
 from mailraft.node.services import read_levels
 from mailraft.v1 import common_pb2, error_pb2
