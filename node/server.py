@@ -58,10 +58,10 @@ from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.peers.positions import PositionExchange
 from mailraft.node.peers.service import PeerService
 from mailraft.node.peers.streams import PEER_OPTIONS, PeerStreams
-from mailraft.node.recovery.copies import Copies
 from mailraft.node.recovery.removal import Removal
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.repair.body_audit import AuditService
+from mailraft.node.repair.copies import Copies
 from mailraft.node.repair.rebuild import FileDamage, open_store
 from mailraft.node.repair.repairs import Repairs
 from mailraft.node.repair.scrub import BYTES_PER_S, Scrub

@@ -11,7 +11,7 @@ from mailraft.node.common.interfaces import ClusterView, GroupId, LogCorruptErro
 from mailraft.node.consensus.forcing import times_forced
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.peers.digests import DigestExchange
-from mailraft.node.recovery.copies import Copies
+from mailraft.node.repair.copies import Copies
 from mailraft.node.runtime.loop import Runtime
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from mailraft.node.consensus.forcing import times_forced
 from mailraft.node.engine.errors import UnknownGroupError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.peers.digests import DigestExchange
-from mailraft.node.recovery.copies import Copies
+from mailraft.node.repair.copies import Copies
 from mailraft.node.repair.rebuild import FileDamage, has_others
 from mailraft.node.runtime.hosting import Hosting
 from mailraft.node.runtime.loop import Runtime

@@ -18,7 +18,8 @@ from tests.sim.disk import MemoryBackend
 from mailraft.node.engine import store
 from mailraft.node.engine.files import kept_store
 from mailraft.node.engine.files.kept_store import KeptStore
-from mailraft.node.recovery import copies, copy_reader
+from mailraft.node.recovery import copy_reader
+from mailraft.node.repair import copies
 
 MEMORY = Path("/dev/shm")
 _NAME = "rows"

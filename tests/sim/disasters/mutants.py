@@ -21,7 +21,7 @@ from mailraft.cluster.backup.restoring.account_writer import AccountWriter, Mann
 from mailraft.cluster.backup.restoring.contents import Contents
 from mailraft.node.consensus import forcing
 from mailraft.node.mailstore import renumber
-from mailraft.node.recovery.copies import Copies, Found
+from mailraft.node.repair.copies import Copies, Found
 from mailraft.node.runtime.hosting import Hosting
 from mailraft.wire import tokens
 

@@ -24,8 +24,8 @@ from mailraft.node.consensus.quorum_reads import Position
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.options import StoreOptions
-from mailraft.node.recovery.copies import Copies
 from mailraft.node.recovery.service import RecoveryService
+from mailraft.node.repair.copies import Copies
 from mailraft.node.repair.rebuild import FileDamage, open_store
 from mailraft.node.repair.repairs import WHOLE_LOOKS, Repairs
 from mailraft.node.replica.shard import Leadership, Replica

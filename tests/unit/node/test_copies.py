@@ -34,10 +34,10 @@ from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.store import COPY_FOLDER, Store
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.recovery import service as recovery
-from mailraft.node.recovery.copies import Copies
 from mailraft.node.recovery.removal import Removal
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.repair import repairs as repair
+from mailraft.node.repair.copies import Copies
 from mailraft.node.repair.rebuild import FileDamage
 from mailraft.node.repair.repairs import Repairs
 from mailraft.node.runtime.hosting import Hosting
