@@ -120,6 +120,7 @@ MOVED_MODULES = {
     "node.operating.sizes": "node.admin.sizes",
     "node.operating.throttle": "node.common.throttle",
     "node.recovery.copies": "node.repair.copies",
+    "node.recovery.copy_reader": "node.repair.copy_reader",
     "node.recovery.forcing": "node.consensus.forcing",
     "node.replica.quorum_reads": "node.consensus.quorum_reads",
     "node.runtime.failpoints": "node.common.failpoints",

@@ -27,7 +27,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.consensus.messages import entries_from_wire
 from mailraft.node.engine.records import AppliedPosition, decode_configuration
 from mailraft.node.engine.snapshot import SnapshotSink, Totals
-from mailraft.node.recovery import copy_reader
+from mailraft.node.repair import copy_reader
 from mailraft.node.repair.copies import UnreadableCopyError
 from mailraft.node.runtime.loop import Runtime
 from mailraft.node.runtime.snapshot_frames import pack_from_wire

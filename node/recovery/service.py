@@ -30,8 +30,8 @@ from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.engine.snapshot import SnapshotDamagedError
 from mailraft.node.recovery.copy_import import ImportedCopy, import_copy
-from mailraft.node.recovery.copy_reader import survey_of
 from mailraft.node.repair.copies import Copies, UnreadableCopyError
+from mailraft.node.repair.copy_reader import survey_of
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.hosting import Hosting
 from mailraft.node.runtime.loop import Runtime, now_s

@@ -20,7 +20,7 @@ from mailraft.node.common.interfaces import GroupId, ReplicaId
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.files.quarantine import Aside
 from mailraft.node.engine.store import Store
-from mailraft.node.recovery import copy_reader
+from mailraft.node.repair import copy_reader
 
 log = logging.getLogger(__name__)
 

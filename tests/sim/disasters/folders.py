@@ -18,8 +18,7 @@ from tests.sim.disk import MemoryBackend
 from mailraft.node.engine import store
 from mailraft.node.engine.files import kept_store
 from mailraft.node.engine.files.kept_store import KeptStore
-from mailraft.node.recovery import copy_reader
-from mailraft.node.repair import copies
+from mailraft.node.repair import copies, copy_reader
 
 MEMORY = Path("/dev/shm")
 _NAME = "rows"
