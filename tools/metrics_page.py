@@ -10,9 +10,9 @@ from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.node.common.metrics import NodeCollector, NodeMetrics
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.backend import DiskUsage
+from mailraft.node.peers.snapshot_sender import SnapshotMetrics
 from mailraft.node.repair.repairs import RepairFigures
 from mailraft.node.repair.scrub import ScrubState
-from mailraft.node.runtime.snapshot_sender import SnapshotMetrics
 from mailraft.router.aio.batching import LaneCounts
 from mailraft.router.aio.collector import DispatchCollector
 from mailraft.router.core.hedging import Hedging

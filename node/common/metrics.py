@@ -19,10 +19,10 @@ from mailraft.node.native.library import core
 if TYPE_CHECKING:  # they count with NodeMetrics
     from mailraft.node.common.throttle import LoopLag
     from mailraft.node.engine.disk_space import DiskSpace
+    from mailraft.node.peers.snapshot_sender import SnapshotMetrics
     from mailraft.node.repair.repairs import Repairs
     from mailraft.node.repair.scrub import Scrub
     from mailraft.node.runtime.loop import Runtime
-    from mailraft.node.runtime.snapshot_sender import SnapshotMetrics
 
 # From a fast NVMe flush to a disk that is about to lose its leaderships.
 FLUSH_BUCKETS_S = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)

@@ -16,7 +16,7 @@ from mailraft.cluster.ops.local import ports
 from mailraft.node.common.interfaces import Applied, Effect, Entry, Put
 from mailraft.node.consensus.settings import Settings
 from mailraft.node.engine.store import Store
-from mailraft.node.runtime.snapshot_sender import SnapshotMetrics
+from mailraft.node.peers.snapshot_sender import SnapshotMetrics
 from mailraft.node.server import NodeOptions, NodeServer
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import Insecure
