@@ -57,6 +57,7 @@ from mailraft.node.peers.clocks import PeerClocks, hand_over_while_off
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.peers.positions import PositionExchange
 from mailraft.node.peers.service import PeerService
+from mailraft.node.peers.snapshot_receiver import SnapshotReceiver
 from mailraft.node.peers.snapshot_sender import SnapshotSender
 from mailraft.node.peers.streams import PEER_OPTIONS, PeerStreams
 from mailraft.node.recovery.removal import Removal
@@ -70,7 +71,6 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.hosting import Hosting
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
-from mailraft.node.runtime.snapshot_receiver import SnapshotReceiver
 from mailraft.node.services.base import Service
 from mailraft.node.services.derive_again import DeriveAgain
 from mailraft.v1 import cluster_pb2, error_pb2

@@ -124,6 +124,7 @@ MOVED_MODULES = {
     "node.recovery.forcing": "node.consensus.forcing",
     "node.replica.quorum_reads": "node.consensus.quorum_reads",
     "node.runtime.failpoints": "node.common.failpoints",
+    "node.runtime.snapshot_receiver": "node.peers.snapshot_receiver",
     "node.runtime.snapshot_sender": "node.peers.snapshot_sender",
     "node.runtime.timing": "node.common.timing",
     "router.collector": "router.aio.collector",

@@ -20,9 +20,9 @@ from mailraft.node.peers.clocks import PeerClocks
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.peers.identity import Introduction, misdirected, refuse_impostor, too_old
 from mailraft.node.peers.positions import PositionExchange
+from mailraft.node.peers.snapshot_receiver import SnapshotReceiver
 from mailraft.node.peers.streams import HELLO_S_MAX, PeerStreams
 from mailraft.node.runtime.loop import Runtime, now_s
-from mailraft.node.runtime.snapshot_receiver import SnapshotReceiver
 from mailraft.wire import feature_levels
 
 SESSIONS_KEPT = 1_024

@@ -17,8 +17,7 @@ from mailraft.node.consensus.settings import Settings
 from mailraft.node.engine import keys
 from mailraft.node.engine.snapshot import Pack
 from mailraft.node.engine.store import Store
-from mailraft.node.peers import snapshot_sender
-from mailraft.node.runtime import snapshot_receiver
+from mailraft.node.peers import snapshot_receiver, snapshot_sender
 from mailraft.wire import errors
 from three_nodes import SHARD, Nodes, until
 
