@@ -27,6 +27,7 @@ from mailraft.internal.v1 import (
 )
 from mailraft.node import services
 from mailraft.node.admin.backup import BackupService
+from mailraft.node.admin.collector import NodeCollector
 from mailraft.node.admin.control import ControlService
 from mailraft.node.admin.hot_spots import HotSpots
 from mailraft.node.admin.inspect import InspectService
@@ -38,7 +39,7 @@ from mailraft.node.common.interfaces import (
     ReplicaId,
     StateMachine,
 )
-from mailraft.node.common.metrics import NodeCollector, NodeMetrics
+from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.throttle import LoopLag, Throttle
 from mailraft.node.consensus.host import Host
 from mailraft.node.consensus.quorum_reads import Position
@@ -52,6 +53,7 @@ from mailraft.node.engine.disk_space import (
 from mailraft.node.engine.errors import CorruptionError, DiskError, FileDamagedError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.options import StoreOptions
+from mailraft.node.native.library import core
 from mailraft.node.peers.agreement import Digests
 from mailraft.node.peers.clocks import PeerClocks, hand_over_while_off
 from mailraft.node.peers.digests import DigestExchange
@@ -151,6 +153,7 @@ class NodeServer:
             maps.remember_level(self._store.feature_level)
             host = Host(maps.node, seed=secrets.randbits(64), settings=options.consensus)
             metrics = NodeMetrics(options.registry)
+            metrics.native_core.set(not core.why_not)
             self._runtime = runtime = Runtime(self._store, host, options.consensus, metrics)
             opened.callback(runtime.close)
             # What goes to peers and comes from them.

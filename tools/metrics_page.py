@@ -7,7 +7,8 @@ from typing import Any, cast
 from prometheus_client import CollectorRegistry
 
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.node.common.metrics import NodeCollector, NodeMetrics
+from mailraft.node.admin.collector import NodeCollector
+from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.peers.snapshot_sender import SnapshotMetrics
