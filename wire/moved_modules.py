@@ -127,6 +127,7 @@ MOVED_MODULES = {
     "node.runtime.snapshot_receiver": "node.peers.snapshot_receiver",
     "node.runtime.snapshot_sender": "node.peers.snapshot_sender",
     "node.runtime.timing": "node.common.timing",
+    "node.services.mime.addresses": "mime.addresses",
     "router.collector": "router.aio.collector",
     "router.dispatch": "router.aio.dispatch",
     "router.first_tries": "router.aio.first_tries",
