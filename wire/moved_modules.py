@@ -128,6 +128,7 @@ MOVED_MODULES = {
     "node.runtime.snapshot_sender": "node.peers.snapshot_sender",
     "node.runtime.timing": "node.common.timing",
     "node.services.mime.addresses": "mime.addresses",
+    "node.services.mime.charsets": "mime.charsets",
     "router.collector": "router.aio.collector",
     "router.dispatch": "router.aio.dispatch",
     "router.first_tries": "router.aio.first_tries",

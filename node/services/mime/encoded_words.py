@@ -5,7 +5,7 @@ from __future__ import annotations
 import binascii
 import re
 
-from mailraft.node.services.mime.charsets import codec_of, decode
+from mailraft.mime.charsets import codec_of, decode
 
 # The text may hold what it must not: blanks, and some ? that do not end the word ("?=3D" does not
 # if more of the word is behind it). It never holds "=?", with which the next one begins, or an

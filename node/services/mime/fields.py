@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from mailraft.node.services.mime import charsets
+from mailraft.mime import charsets
 from mailraft.node.services.mime.encoded_words import decoded
 
 HEADER_MAX_BYTES: Final = 1024 * 1024  # of one part, looked at

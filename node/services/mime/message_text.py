@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from mailraft.mime import charsets
 from mailraft.node.mailstore.queries.filters import Text
-from mailraft.node.services.mime import charsets, html_text, transfer
+from mailraft.node.services.mime import html_text, transfer
 from mailraft.node.services.mime import parts as mime
 from mailraft.node.services.mime.encoded_words import decoded
 from mailraft.node.services.mime.fields import BYTE_ORDER_MARK, FIELDS_MAX
