@@ -129,6 +129,7 @@ MOVED_MODULES = {
     "node.runtime.timing": "node.common.timing",
     "node.services.mime.addresses": "mime.addresses",
     "node.services.mime.charsets": "mime.charsets",
+    "node.services.mime.chunked_bytes": "mime.chunked_bytes",
     "router.collector": "router.aio.collector",
     "router.dispatch": "router.aio.dispatch",
     "router.first_tries": "router.aio.first_tries",

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
-from mailraft.node.services.mime.chunked_bytes import ChunkedBytes
+from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.node.services.mime.derive import envelope_of
 from mailraft.node.services.mime.encoded_words import decoded
 from mailraft.node.services.mime.fields import (

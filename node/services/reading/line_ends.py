@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import pairwise
 
-from mailraft.node.services.mime.chunked_bytes import ChunkedBytes
+from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.v1 import blob_pb2 as pb
 
 PLACE_EVERY_BYTES = 64 * 1024

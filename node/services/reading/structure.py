@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 
+from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import Call
 from mailraft.node.services.mime import parts as mime
-from mailraft.node.services.mime.chunked_bytes import ChunkedBytes
 from mailraft.node.services.reading import blob_source, line_ends
 from mailraft.node.services.writing.content import INLINE_MAX_BYTES
 from mailraft.v1 import blob_pb2 as pb

@@ -13,8 +13,8 @@ from tests.unit.node.services.test_node import ALICE, delivery, refusal, running
 from tests.unit.node.services.test_upload import chunks, header, send
 
 from mailraft.cluster.migrate.corpus import Corpus, default_path
+from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.node.services.mime import parts as mime
-from mailraft.node.services.mime.chunked_bytes import ChunkedBytes
 from mailraft.node.services.reading import structure
 from mailraft.v1 import blob_pb2, delivery_pb2
 from mailraft.wire import errors
