@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 
-from mailraft.node.services.mime.encoded_words import WORD, decoded
+from mailraft.mime.encoded_words import WORD, decoded
 
 ADDRESSES_MAX = 100  # of one field, as message.proto promises
 FIELD_MAX_CHARS = 16 * 1024  # of one field, looked at

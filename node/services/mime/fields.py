@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from mailraft.mime import charsets
-from mailraft.node.services.mime.encoded_words import decoded
+from mailraft.mime.encoded_words import decoded
 
 HEADER_MAX_BYTES: Final = 1024 * 1024  # of one part, looked at
 FIELDS_MAX: Final = 10_000  # of one header

@@ -6,7 +6,7 @@ import re
 from typing import Final
 from urllib.parse import unquote
 
-from mailraft.node.services.mime.encoded_words import decoded
+from mailraft.mime.encoded_words import decoded
 
 ID_MAX_CHARS: Final = 512
 

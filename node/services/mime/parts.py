@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from mailraft.mime.chunked_bytes import ChunkedBytes
+from mailraft.mime.encoded_words import decoded
 from mailraft.node.services.mime.derive import envelope_of
-from mailraft.node.services.mime.encoded_words import decoded
 from mailraft.node.services.mime.fields import (
     HEADER_MAX_BYTES,
     VALUE_MAX_CHARS,

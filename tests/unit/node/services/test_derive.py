@@ -9,8 +9,7 @@ import zstandard
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from mailraft.mime import addresses
-from mailraft.node.services.mime import encoded_words
+from mailraft.mime import addresses, encoded_words
 from mailraft.node.services.mime.derive import DERIVED_MAX_BYTES, PARSER_VERSION, derive
 from mailraft.v1 import message_pb2
 
