@@ -16,8 +16,7 @@ from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.mime.encoded_words import decoded
-from mailraft.node.services.mime.derive import envelope_of
-from mailraft.node.services.mime.fields import (
+from mailraft.mime.fields import (
     HEADER_MAX_BYTES,
     VALUE_MAX_CHARS,
     boundary_of,
@@ -27,6 +26,7 @@ from mailraft.node.services.mime.fields import (
     split_value,
     text_of,
 )
+from mailraft.node.services.mime.derive import envelope_of
 from mailraft.v1 import blob_pb2 as pb
 
 PARTS_MAX = 1_000

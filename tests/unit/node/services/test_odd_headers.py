@@ -6,8 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from mailraft.mime import addresses, charsets, encoded_words
-from mailraft.node.services.mime import fields
+from mailraft.mime import addresses, charsets, encoded_words, fields
 from mailraft.node.services.mime.derive import derive
 from mailraft.v1 import message_pb2
 from mailraft.wire import dates
