@@ -132,6 +132,7 @@ MOVED_MODULES = {
     "node.services.mime.chunked_bytes": "mime.chunked_bytes",
     "node.services.mime.encoded_words": "mime.encoded_words",
     "node.services.mime.fields": "mime.fields",
+    "node.services.mime.html_text": "mime.html_text",
     "router.collector": "router.aio.collector",
     "router.dispatch": "router.aio.dispatch",
     "router.first_tries": "router.aio.first_tries",
