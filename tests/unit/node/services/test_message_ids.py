@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from tests.unit.node.services.test_node import ALICE, item, running
 
+from mailraft.mime.message_ids import answered, ids_of
 from mailraft.node.services.mime.derive import derive
-from mailraft.node.services.mime.message_ids import answered, ids_of
 
 DATE = '"Fri, 5 Jun 2009 09:30:00 +0200"'
 

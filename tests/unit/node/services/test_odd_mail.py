@@ -5,8 +5,7 @@ import datetime as dt
 
 import pytest
 
-from mailraft.mime import addresses, fields
-from mailraft.node.services.mime import message_ids
+from mailraft.mime import addresses, fields, message_ids
 from mailraft.node.services.mime.derive import derive
 from mailraft.node.services.mime.message_text import text_of
 from mailraft.wire import dates
