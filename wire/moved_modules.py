@@ -134,6 +134,7 @@ MOVED_MODULES = {
     "node.services.mime.fields": "mime.fields",
     "node.services.mime.html_text": "mime.html_text",
     "node.services.mime.message_ids": "mime.message_ids",
+    "node.services.mime.preview": "mime.preview",
     "router.collector": "router.aio.collector",
     "router.dispatch": "router.aio.dispatch",
     "router.first_tries": "router.aio.first_tries",

@@ -8,13 +8,13 @@ from importlib import metadata
 
 import pytest
 
-from mailraft.mime import addresses, message_ids
+from mailraft.mime import addresses, message_ids, preview
 from mailraft.node.mailstore import errors, rules
 from mailraft.node.mailstore.accounts import accounts
 from mailraft.node.native import build_id
 from mailraft.node.native.library import PATH, Core, core
 from mailraft.node.services import validate
-from mailraft.node.services.mime import derive, preview
+from mailraft.node.services.mime import derive
 from mailraft.node.services.writing import content
 from mailraft.wire import bodies
 
