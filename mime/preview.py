@@ -9,9 +9,8 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from mailraft.mime import charsets, html_text
+from mailraft.mime import charsets, html_text, transfer
 from mailraft.mime.fields import boundary_of, read_header, split_value
-from mailraft.node.services.mime import transfer
 
 PREVIEW_MAX_CHARS: Final = 256  # RFC 8621 section 4.1.4
 PARTS_MAX: Final = 100  # looked at

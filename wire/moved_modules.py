@@ -135,6 +135,7 @@ MOVED_MODULES = {
     "node.services.mime.html_text": "mime.html_text",
     "node.services.mime.message_ids": "mime.message_ids",
     "node.services.mime.preview": "mime.preview",
+    "node.services.mime.transfer": "mime.transfer",
     "router.collector": "router.aio.collector",
     "router.dispatch": "router.aio.dispatch",
     "router.first_tries": "router.aio.first_tries",

@@ -11,12 +11,11 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from mailraft.mime import charsets, html_text
+from mailraft.mime import charsets, html_text, transfer
 from mailraft.mime.encoded_words import decoded
 from mailraft.mime.fields import BYTE_ORDER_MARK, FIELDS_MAX
 from mailraft.node.mailstore.queries.filters import Text
 from mailraft.node.services.mime import parts as mime
-from mailraft.node.services.mime import transfer
 from mailraft.v1 import blob_pb2 as pb
 from mailraft.wire.folding import folded_pieces
 
