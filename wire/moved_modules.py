@@ -171,6 +171,7 @@ MOVED_MODULES = {
     "wire.admission": "wire.server.callers",
     "wire.audit": "wire.server.audit",
     "wire.callers": "wire.server.callers",
+    "wire.dates": "mime.dates",
     "wire.draining": "wire.server.incoming",
     "wire.guard": "wire.server.interceptor",
     "wire.handlers": "wire.server.incoming",

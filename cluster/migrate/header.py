@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from mailraft.wire import dates
+from mailraft.mime import dates
 
 HEADER_MAX_BYTES = 256 * 1024  # looked at
 DATE_MAX_CHARS = 256

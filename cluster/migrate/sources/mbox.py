@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 from mailraft.cluster.migrate import header
 from mailraft.cluster.migrate.files import Dialect, unquoted
-from mailraft.wire import dates
+from mailraft.mime import dates
 
 OWN_SENDER = b"From MAILER-DAEMON "
 BLOCK_BYTES = 1024 * 1024

@@ -18,8 +18,8 @@ from mailraft.gateway.imap.mailbox import tables, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
 from mailraft.gateway.imap.search import filters, indexed
 from mailraft.gateway.imap.search.filters import Query
+from mailraft.mime import dates
 from mailraft.v1.search_pb2 import FilterList, MessageFilter, TimeRange
-from mailraft.wire import dates
 
 _SMALL_OPERATION: Final = 16  # An operation of fewer steps keeps the order of its operands.
 

@@ -11,11 +11,11 @@ import functools
 import re
 
 from mailraft.internal.v1.native_pb2 import NativeDerived
-from mailraft.mime import addresses, message_ids, preview
+from mailraft.mime import addresses, dates, message_ids, preview
 from mailraft.mime.encoded_words import decoded
 from mailraft.mime.fields import header_fields, read_header, text_of
 from mailraft.v1 import message_pb2
-from mailraft.wire import dates, feature_levels
+from mailraft.wire import feature_levels
 from mailraft.wire.varints import data
 
 # Raise both with every change of what derive() answers: mail that is stored is read again once the

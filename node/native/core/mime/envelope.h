@@ -1,5 +1,5 @@
 // Addresses, message ids and dates in their common forms (addresses.py and message_ids.py of
-// services/mime, wire/dates.py). Each reads printable ASCII, and answers nothing for another form.
+// services/mime, mime/dates.py). Each reads printable ASCII, and answers nothing for another form.
 #pragma once
 
 #include "../interface.h"

@@ -6,10 +6,9 @@ from datetime import UTC, datetime
 
 import pytest
 
-from mailraft.mime import addresses, charsets, encoded_words, fields
+from mailraft.mime import addresses, charsets, dates, encoded_words, fields
 from mailraft.node.services.mime.derive import derive
 from mailraft.v1 import message_pb2
-from mailraft.wire import dates
 
 
 def envelope(*lines: str | bytes, end: bytes = b"\r\n") -> message_pb2.Envelope:
