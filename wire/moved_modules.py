@@ -100,6 +100,7 @@ MOVED_MODULES = {
     "cluster.topology.zones": "cluster.control.topology.zones",
     "cluster.versions": "cluster.ops.versions",
     "gateway.addresses": "gateway.common.addresses",
+    "gateway.imap.grammar.utf7": "mime.utf7",
     "gateway.logins": "gateway.auth.logins",
     "gateway.metrics": "gateway.common.metrics",
     "gateway.stream": "gateway.common.stream",

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from mailraft.gateway.common.pacing import Pacer
-from mailraft.gateway.imap.grammar import utf7
+from mailraft.mime import utf7
 
 _FLUSH_BYTES = 64 * 1024
 _WRITE_MAX_BYTES = 128 * 1024  # bounds the time for compression and encryption in one step

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from mailraft.gateway.common.spool import Extent
 from mailraft.gateway.imap.errors import BadError
-from mailraft.gateway.imap.grammar import utf7
+from mailraft.mime import utf7
 
 T = TypeVar("T")
 Piece = bytes | Extent

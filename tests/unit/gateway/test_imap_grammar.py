@@ -11,7 +11,6 @@ import fuzzing
 from mailraft.gateway.imap.commands.listing import matcher
 from mailraft.gateway.imap.errors import BadError, ByeError, ImapError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar import utf7
 from mailraft.gateway.imap.grammar.fetch import Section
 from mailraft.gateway.imap.grammar.output import string
 from mailraft.gateway.imap.grammar.parser import parse
@@ -19,6 +18,7 @@ from mailraft.gateway.imap.grammar.reader import CommandReader, LiteralRefusedEr
 from mailraft.gateway.imap.grammar.scanner import STAR
 from mailraft.gateway.imap.grammar.search import Key
 from mailraft.gateway.imap.message.envelope import addresses, envelope
+from mailraft.mime import utf7
 
 COMMANDS = [
     b'a1 LOGIN "al\\"ice" secret',

@@ -4,8 +4,8 @@ import time
 
 from imap_talk import Talk
 from mailraft.client import AsyncClient
-from mailraft.gateway.imap.grammar import utf7
 from mailraft.gateway.imap.mailbox.patterns import Patterns
+from mailraft.mime import utf7
 
 CHILDINFO = '("CHILDINFO" ("SUBSCRIBED"))'
 
