@@ -11,8 +11,8 @@ from mailraft.gateway.common.pacing import Pacer, paced
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox import tables, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
-from mailraft.gateway.imap.search.subjects import base_subject
 from mailraft.mime.collation import collation_key
+from mailraft.mime.subjects import base_subject
 from mailraft.v1 import message_pb2
 
 MESSAGES_MAX: Final = 100_000  # SORT and THREAD hold the keys of all messages in memory.

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from mailraft.gateway.common.pacing import Pacer, paced
 from mailraft.gateway.imap.search.forest import NO_NODE, Forest
 from mailraft.gateway.imap.search.sorting import arrival_time_s, sent_time_s, sort_paced
-from mailraft.gateway.imap.search.subjects import base_subject
 from mailraft.mime.collation import collation_key
+from mailraft.mime.subjects import base_subject
 from mailraft.v1 import message_pb2
 
 # This bounds memory. Once so many message IDs are known, a message adds only its own ID and its

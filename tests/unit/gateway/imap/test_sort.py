@@ -9,8 +9,8 @@ import pytest
 
 from imap_talk import Talk
 from mailraft.gateway.imap.search import sorting
-from mailraft.gateway.imap.search.subjects import base_subject
 from mailraft.mime.collation import collation_key
+from mailraft.mime.subjects import base_subject
 
 HEADERS = (
     "Subject: Zebra\r\nFrom: Émile <z@example.org>\r\nDate: 3 Mar 2025 10:00 +0000",
