@@ -21,7 +21,7 @@ from mailraft.client import AsyncClient, errors
 from mailraft.client.aio import bodies
 from mailraft.gateway.imap.grammar.output import Output
 from mailraft.gateway.imap.message import content, decoded, envelope, header_fields
-from mailraft.gateway.imap.message.transfer_encodings import DECODERS
+from mailraft.mime.transfer_streams import DECODERS
 
 MIB = 1024 * 1024
 SMALL = b"Subject: s\r\n\r\ntext\r\n"
