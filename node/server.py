@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field
 from importlib.metadata import version
@@ -36,7 +36,6 @@ from mailraft.node.common.interfaces import (
     META_GROUP,
     ClusterView,
     GroupId,
-    ReplicaId,
     StateMachine,
 )
 from mailraft.node.common.metrics import NodeMetrics
@@ -54,7 +53,6 @@ from mailraft.node.engine.errors import CorruptionError, DiskError, FileDamagedE
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.native.library import core
-from mailraft.node.peers.agreement import Digests
 from mailraft.node.peers.clocks import PeerClocks, hand_over_while_off
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.peers.positions import PositionExchange
@@ -182,10 +180,10 @@ class NodeServer:
                 files.found(FileDamagedError(str(error)))
                 raise
             # What finds damage, and repairs it.
-            self._digests = DigestExchange(maps, runtime, hosting, self._channels, metrics)
+            self.digest_exchange = DigestExchange(maps, runtime, hosting, self._channels, metrics)
             self._copies = Copies(folder)
             self._repairs = Repairs(
-                folder, maps, runtime, hosting, self._digests, self._copies, files
+                folder, maps, runtime, hosting, self.digest_exchange, self._copies, files
             )
             self._scrub = self._new_scrub(files)
             self._ends.callback(opened.pop_all().close)
@@ -235,7 +233,7 @@ class NodeServer:
         self._ends.push_async_callback(self._channels.close)
         self._ends.push_async_callback(self._copies.close)
         self._begin(self._snapshots.run(), "snapshots")
-        self._begin(self._digests.run(), "digests")
+        self._begin(self.digest_exchange.run(), "digests")
         self._ends.push_async_callback(self._streams.stop)
         await server.start()
         self._ends.push_async_callback(self._end_calls, server, probed, peers)
@@ -352,7 +350,7 @@ class NodeServer:
             view,
             runtime,
             SnapshotReceiver(view, runtime),
-            self._digests,
+            self.digest_exchange,
             self._positions,
             self._clocks,
             self._streams,
@@ -363,7 +361,7 @@ class NodeServer:
             lag=self._lag,
             clocks=self._clocks,
             space=self._space,
-            digests=self._digests,
+            digests=self.digest_exchange,
             repairs=self._repairs,
             version=self._version,
         )
@@ -385,7 +383,7 @@ class NodeServer:
     async def _follow_map(self) -> None:
         """Open and remove replicas, and streams to peers, as the map changes."""
         hosting = self._hosting
-        removal = Removal(self.cluster, self._runtime, self._digests, self._copies)
+        removal = Removal(self.cluster, self._runtime, self.digest_exchange, self._copies)
         adopted = 0  # at least once: the map may have changed since the start
         while True:
             await self.cluster.wait_newer(
@@ -441,12 +439,6 @@ class NodeServer:
             self._repairs.soon(group, f"body {index}-{ordinal} is damaged: {error}")
             return None
         return packed
-
-    def digests(self, group: GroupId) -> Digests:
-        return self._digests.digests(group)
-
-    def differing(self, group: GroupId) -> Collection[ReplicaId]:
-        return self._digests.differing(group)
 
     def position(self, group: GroupId) -> Position | None:
         return self._positions.own(group)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from operator import methodcaller
@@ -22,10 +22,10 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import Message
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.common.interfaces import ClusterView, GroupId, ReplicaId
+from mailraft.node.common.interfaces import ClusterView, GroupId
 from mailraft.node.consensus.quorum_reads import Position
 from mailraft.node.mailstore.errors import Refused
-from mailraft.node.peers.agreement import Digests
+from mailraft.node.peers.agreement import DigestSource
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert
 from mailraft.node.services.turns import Step
@@ -71,11 +71,9 @@ class Node(Protocol):
     def body(self, group: GroupId, index: int, ordinal: int) -> bytes | None:
         """A packed body as it is stored (mailraft.wire.bodies); None when it is not there."""
 
-    def digests(self, group: GroupId) -> Digests:
-        """Of this node's replica: ascending, the newest applied entry's last."""
-
-    def differing(self, group: GroupId) -> Collection[ReplicaId]:
-        """Replicas of a group here that were found to have another state than their peers."""
+    @property
+    def digest_exchange(self) -> DigestSource:
+        """The state digests of the local replicas, and the results of comparing them with peers."""
 
     def position(self, group: GroupId) -> Position | None:
         """How far the replica here is; None where none runs."""

@@ -200,7 +200,7 @@ class Cluster:
         here = (*self._node.replicas(), self._node.meta)
         own = next((each for each in here if each is not None and each.group == shard.id), None)
         status = pb.ShardStatus(shard=shard)
-        differing = self._node.differing(shard.id) if own is not None else ()
+        differing = self._node.digest_exchange.differing(shard.id) if own is not None else ()
         for replica in shard.replicas:
             found = status.replicas.add(replica_id=replica.replica_id)
             if own is not None and replica.replica_id == own.replica:
@@ -219,7 +219,8 @@ class Cluster:
         elif own.leadership.leading:
             found.state = pb.REPLICA_STATE_LEADING
         found.heard_age_ms = own.heard_age_ms()
-        *earlier, (found.applied_index, found.digest) = self._node.digests(own.group)
+        digests = self._node.digest_exchange.digests(own.group)
+        *earlier, (found.applied_index, found.digest) = digests
         for index, digest in earlier:
             found.earlier.add(applied_index=index, digest=digest)
 

@@ -103,7 +103,7 @@ async def test_hash_names_the_replica_that_differs(
     status, told = await check(nodes, "hash")
     assert status == FAILED
     assert told.endswith(line)
-    await nodes.running[broken]._digests.turn()
+    await nodes.running[broken].digest_exchange.turn()
     status, told = await check(nodes, "hash")
     assert status == FAILED
     assert told.endswith(line)

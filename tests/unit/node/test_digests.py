@@ -102,7 +102,7 @@ def unrepaired(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def differing(nodes: Nodes, number: int) -> set[int]:
     """Nodes whose replica is known, at this node, to differ."""
-    return {replica >> 32 for replica in nodes.running[number].differing(SHARD)}
+    return {replica >> 32 for replica in nodes.running[number].digest_exchange.differing(SHARD)}
 
 
 def diverged_metric(nodes: Nodes, number: int) -> float | None:

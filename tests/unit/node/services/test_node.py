@@ -197,6 +197,7 @@ class FakeNode:
 
     def __init__(self) -> None:
         self.cluster = FakeCluster()
+        self.digest_exchange = self
         self.shards = {group: FakeShard(group) for group in HERE}
         self.meta_shard: FakeShard | None = None
         self.map = _map()
