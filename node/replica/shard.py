@@ -174,7 +174,8 @@ class Replica:
         self._on_disks(index, need, done)
         try:
             with observed.waiting("level", self._now):
-                known = await asyncio.wait_for(done, max(0.0, deadline_s - self._now()))
+                async with asyncio.timeout(max(0.0, deadline_s - self._now())):
+                    known = await done
         except TimeoutError:
             return common_pb2.LEVEL_MET_NO
         return common_pb2.LEVEL_MET_YES if known else common_pb2.LEVEL_MET_UNKNOWN
@@ -246,7 +247,8 @@ class Replica:
         done = asyncio.get_running_loop().create_future()
         self._applies.add(done)
         try:
-            await asyncio.wait_for(done, max(0.0, deadline_s - self._now()))
+            async with asyncio.timeout(max(0.0, deadline_s - self._now())):
+                await done
         except TimeoutError:
             return False
         finally:
@@ -386,7 +388,8 @@ class Replica:
         self._wake()
         try:
             with observed.waiting("read index", self._now):
-                await asyncio.wait_for(done, max(0.0, deadline_s - self._now()))
+                async with asyncio.timeout(max(0.0, deadline_s - self._now())):
+                    await done
         except TimeoutError:
             raise refusals.no_quorum(self.group) from None
 

@@ -214,7 +214,8 @@ class Runtime:
         token, done = self.replicas[group].begin_change()
         self.submit(ChangeConfiguration(group, token, expected_version, voters, learners))
         try:
-            committed = await asyncio.wait_for(done, max(0.0, deadline_s - now_s()))
+            async with asyncio.timeout(max(0.0, deadline_s - now_s())):
+                committed = await done
         except TimeoutError:
             raise errors.CommitUnknownError(
                 f"shard {group}: the change of its members did not commit in time"
