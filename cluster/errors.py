@@ -1,4 +1,4 @@
-"""Failures that a user can cause or meet: one line each, and what to do about it."""
+"""Errors that a CLI user can cause or encounter, each with a one-line message and a hint."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ class ExitCode(enum.IntEnum):
     """Exit statuses of the `mailraft` command. Scripts rely on them: never change one."""
 
     OK = 0
-    FAILED = 1  # the operation was refused, or a check did not hold
-    USAGE = 2  # an argument, a setting or a file is wrong: fix it and try again
-    UNAVAILABLE = 3  # nobody answers, no leader, or not in time: the same command may work later
-    NOT_FOUND = 4  # the account, mailbox or message that was named does not exist
-    INTERRUPTED = 130  # Ctrl-C, as shells count it
+    FAILED = 1  # The operation was rejected, or a check failed.
+    USAGE = 2  # An argument, a setting or a file is invalid.
+    UNAVAILABLE = 3  # No response, no leader, or a timeout: the same command may succeed later.
+    NOT_FOUND = 4  # The account, mailbox or message does not exist.
+    INTERRUPTED = 130  # Ctrl-C: 128 + SIGINT, as shells report it.
 
 
 class ClusterError(Exception):
-    """An expected failure: `message` says what, `hint` what to do."""
+    """An expected failure: `message` describes the problem and `hint` suggests a remedy."""
 
     exit_code = ExitCode.FAILED
     reason = "FAILED"
@@ -30,7 +30,7 @@ class ClusterError(Exception):
 
 
 class SettingsError(ClusterError):
-    """A setting is missing or wrong; the message names it and where it came from."""
+    """A setting or argument is missing or invalid. The message names it and its source."""
 
     exit_code = ExitCode.USAGE
     reason = "BAD_SETTING"
@@ -44,15 +44,15 @@ class MapFileError(ClusterError):
 
 
 class TooOldError(MapFileError):
-    """The cluster has enabled what this version does not understand."""
+    """The cluster has enabled a feature level that this version of mailraft does not support."""
 
     exit_code = ExitCode.FAILED
     reason = "FEATURE_NOT_ENABLED"
 
     def __init__(self, feature_level: int) -> None:
         super().__init__(
-            f"the cluster is at feature level {feature_level}, this version understands "
-            f"{feature_levels.LEVEL}",
+            f"the cluster is at feature level {feature_level}, but this version supports "
+            f"only up to level {feature_levels.LEVEL}",
             f"install {feature_levels.version_of(feature_level)} or newer (docs/upgrade.md)",
         )
 
@@ -65,34 +65,34 @@ class CertificateError(ClusterError):
 
 
 class NotConfirmedError(ClusterError):
-    """What cannot be undone was not asked for twice."""
+    """The user did not confirm an irreversible operation."""
 
     exit_code = ExitCode.USAGE
     reason = "NOT_CONFIRMED"
 
 
 class CorpusError(ClusterError):
-    """There is no mail to read where it was looked for."""
+    """No messages could be read from the given path."""
 
     exit_code = ExitCode.USAGE
     reason = "BAD_CORPUS"
 
 
 class FolderInUseError(ClusterError):
-    """Another local cluster runs on this folder."""
+    """Another local cluster is already running in this directory."""
 
     reason = "FOLDER_IN_USE"
 
 
 class UnreachableError(ClusterError):
-    """No server answers at the address that was given."""
+    """No server responds at the given address."""
 
     exit_code = ExitCode.UNAVAILABLE
-    reason = "UNSPECIFIED"  # as what gRPC itself reports
+    reason = "UNSPECIFIED"  # gRPC's own connection errors have the same reason.
 
 
 class FileError(ClusterError):
-    """A file or folder cannot be used, by this user or at all."""
+    """A file or directory cannot be accessed, for example because of its permissions."""
 
     exit_code = ExitCode.USAGE
     reason = "BAD_FILE"
@@ -106,7 +106,7 @@ class ListenError(ClusterError):
 
 
 class NotReadyError(ClusterError):
-    """A process ended early, or the cluster did not get ready in time."""
+    """A process exited early, or the cluster did not become ready before the timeout."""
 
     exit_code = ExitCode.UNAVAILABLE
     reason = "NOT_READY"

@@ -1,4 +1,4 @@
-"""Files and folders for their owner only: those with mail in them, or what tells of it."""
+"""Creates files and directories that only their owner can access, for mail and its metadata."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ from pathlib import Path
 
 
 def opener(path: str, flags: int) -> int:
-    """For open(): a file that it makes is its owner's. One that is there stays as it is."""
+    """Open a file as the `opener` of open(), creating it with mode 0600.
+
+    The permissions of an existing file are not changed.
+    """
     return os.open(path, flags, 0o600)
 
 
 def make_folder(path: Path) -> None:
-    """With what leads to it, unless it is there."""
+    """Create the directory and any missing parents with mode 0700."""
     for each in (*reversed(path.parents), path):
         if not each.is_dir():
             each.mkdir(mode=0o700, exist_ok=True)

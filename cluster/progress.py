@@ -1,4 +1,4 @@
-"""A progress bar on standard error, where that is a terminal."""
+"""Progress bars on standard error, displayed only if it is a terminal."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Protocol
 
 class Progress(Protocol):
     def advance(self, done: int) -> None:
-        """So much more is done."""
+        """Advance the progress bar by `done` units."""
 
 
 class _Silent:
@@ -20,7 +20,7 @@ class _Silent:
 
 @contextmanager
 def progress(what: str, total: int, *, in_bytes: bool = True) -> Iterator[Progress]:
-    """`total` may be an estimate; the bar ends with the block."""
+    """Display a progress bar for the duration of the block. `total` may be an estimate."""
     if not sys.stderr.isatty():
         yield _Silent()
         return
@@ -48,11 +48,11 @@ def progress(what: str, total: int, *, in_bytes: bool = True) -> Iterator[Progre
 
 class Steps(Protocol):
     def at(self, done: int, total: int, activity: str) -> None:
-        """Where it stands now; total 0: not known yet."""
+        """Report the current step and activity. A `total` of 0 means that it is not yet known."""
 
 
 class _Lines:
-    """A line for each change: what logs of scripts need."""
+    """Prints one line to standard error whenever progress changes, for use in script logs."""
 
     def __init__(self, what: str) -> None:
         self._what, self._told = what, ""
@@ -68,7 +68,11 @@ class _Lines:
 
 @contextmanager
 def steps(what: str) -> Iterator[Steps]:
-    """A bar that is told where it stands, gone at the end; lines without a terminal."""
+    """Display step-by-step progress for the duration of the block.
+
+    On a terminal this is a progress bar that disappears at the end; otherwise each change is
+    printed as a line.
+    """
     if not sys.stderr.isatty():
         yield _Lines(what)
         return

@@ -1,4 +1,4 @@
-"""Text files that people write: also as editors on Windows save them."""
+"""Reads hand-edited text files, including those saved by Windows editors."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ from pathlib import Path
 
 
 def read(path: Path) -> str:
-    """UTF-8, with or without a byte-order mark. Raises OSError, or ValueError that says what is
-    wrong with the file.
+    """Return the contents of a UTF-8 file, which may start with a byte-order mark.
+
+    Raises OSError if the file cannot be read, or ValueError if its encoding is wrong.
     """
     data = path.read_bytes()
     if b"\0" in data:
-        raise ValueError("is UTF-16, or no text: save it as UTF-8")
+        raise ValueError("is UTF-16 or binary: save it as UTF-8")
     try:
         data.decode()
     except UnicodeDecodeError as error:

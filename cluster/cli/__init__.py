@@ -1,5 +1,7 @@
-"""The `mailraft` command: where its commands are. Only the one that is called is imported, once
-Ctrl-C and a missing package end in a line.
+"""The entry point of the `mailraft` command and its table of subcommands.
+
+Only the invoked subcommand is imported. The import happens inside `main`, so that Ctrl-C or a
+missing package does not produce a traceback.
 """
 
 from __future__ import annotations
@@ -15,8 +17,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import typer
 
-START, MAIL, OPERATE, OTHERS = "Start processes", "Use mail", "Operate a cluster", "Others"
-# Module, its command or group of commands, and the section of the help.
+START, MAIL, OPERATE, OTHERS = "Start processes", "Manage mail", "Operate a cluster", "Others"
+# For each subcommand: its module, the attribute that holds the command or group, and its help
+# section.
 COMMANDS = {
     "up": ("mailraft.cluster.cli.start.up", "up", START),
     "node": ("mailraft.cluster.cli.operate.node", "app", START),
@@ -48,19 +51,19 @@ COMMANDS = {
     "certs": ("mailraft.cluster.cli.start.certs", "app", OPERATE),
     "version": ("mailraft.cluster.cli.observe.status", "version", OTHERS),
 }
-# What they need of pyproject.toml; the others: cli.
+# The pyproject.toml extras that a subcommand requires. All others require only "cli".
 EXTRAS = {"up": "cli,node", "node": "cli,node", "router": "cli,router", "gateway": "cli"}
 
 
 def main() -> None:
-    """The console script."""
+    """Run the `mailraft` console script."""
     words = sys.argv if sys.argv[1:] else _completed()
-    # --version needs no other.
+    # Stripping "--" makes --version load only the version command.
     named = [word for each in words[1:2] if (word := each.removeprefix("--")) in COMMANDS]
     try:
         _made(named or COMMANDS)()
     except KeyboardInterrupt:
-        sys.exit(130)  # both as ExitCode has them, which may not be imported yet
+        sys.exit(130)  # The exit codes here are literals because ExitCode may not be imported yet.
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("mailraft"):
             raise
@@ -68,19 +71,21 @@ def main() -> None:
         print(f"error: {error.name} is missing: install mailraft[{extras}]", file=sys.stderr)
         sys.exit(2)
     finally:
-        # What Python does at its end would show a KeyboardInterrupt with its traceback.
+        # A Ctrl-C during interpreter shutdown would otherwise print a traceback.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 def _completed() -> list[str]:
-    """What a shell wants to have completed, if the name of a command is whole in it."""
+    """Return the words that the shell is completing, or [] if the subcommand is still
+    incomplete.
+    """
     typed = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS") or ""
     words = re.split(r"\s", typed)
     return words if len(words) > 2 else []
 
 
 def __getattr__(name: str) -> Any:
-    """app: all commands."""
+    """Build the module attribute `app`, which contains all subcommands, on first access."""
     if name != "app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     globals()["app"] = made = _made(COMMANDS)
@@ -94,10 +99,10 @@ def _made(names: Iterable[str]) -> typer.Typer:
 
     made = typer.Typer(
         name="mailraft",
-        help="Stores mailboxes on a cluster of machines. Try: mailraft up",
+        help="Replicated mailbox store. To start a local cluster, run: mailraft up",
         no_args_is_help=True,
         cls=Panels,
-        # Errors are one line, and help is the same in a pipe as on a terminal.
+        # Without Rich, errors take one line and help looks the same in a pipe as on a terminal.
         rich_markup_mode=None,
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},

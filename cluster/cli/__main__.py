@@ -1,4 +1,4 @@
-"""python -m mailraft.cluster.cli: the command without its script."""
+"""Runs the CLI as `python -m mailraft.cluster.cli`, without the console script."""
 
 from mailraft.cluster.cli import main
 

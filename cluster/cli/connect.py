@@ -1,4 +1,4 @@
-"""Which cluster a command talks to: as its options say, else the local one of this folder."""
+"""Selects the cluster that a command connects to: from its options, or else ./.mailraft."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ServerOption = Annotated[
         "--server",
         envvar="MAILRAFT_SERVER",
         metavar="HOST:PORT",
-        help="A router or node. Default: the cluster that runs in ./.mailraft.",
+        help="Address of a router or node. Default: the cluster running in ./.mailraft.",
         show_default=False,
         rich_help_panel=COMMON,
     ),
@@ -37,7 +37,8 @@ CertsOption = Annotated[
         "--certs",
         envvar="MAILRAFT_CERTS",
         metavar="PATH",
-        help="Folder of certificates, or one certificate in it. Default: those in ./.mailraft.",
+        help="Certificate directory, or one certificate in it. Default: the certificates in "
+        "./.mailraft.",
         show_default=False,
         rich_help_panel=COMMON,
     ),
@@ -47,7 +48,7 @@ InsecureOption = Annotated[
     typer.Option(
         "--insecure",
         envvar="MAILRAFT_INSECURE",
-        help="Without TLS; loopback only.",
+        help="Connect without TLS (loopback addresses only).",
         rich_help_panel=COMMON,
     ),
 ]
@@ -55,7 +56,7 @@ InsecureOption = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """Where to connect, and as whom. certs None: plain text."""
+    """A server address and the client certificate to use. If `certs` is None, TLS is not used."""
 
     target: str
     certs: Path | None
@@ -78,13 +79,16 @@ class Connection:
 
 
 def find(server: str | None, certs: Path | None, insecure: bool, name: str) -> Connection:
-    """Fill in what the options leave out. Raises ClusterError without a cluster or certificates."""
+    """Build a Connection from the CLI options, using the local cluster for those left unset.
+
+    Raises ClusterError if no cluster or no certificates can be found.
+    """
     if server is None:
         running = runfile.read(LOCAL_FOLDER)
         if running is None:
             raise NotReadyError(
-                f"no cluster runs in {LOCAL_FOLDER}",
-                "start one with `mailraft up`, or name a router or node with --server",
+                f"no cluster is running in {LOCAL_FOLDER}",
+                "start one with `mailraft up`, or specify a router or node with --server",
             )
         server = running.router.address
         insecure = insecure or not running.certs
@@ -95,15 +99,18 @@ def find(server: str | None, certs: Path | None, insecure: bool, name: str) -> C
         raise SettingsError(f"bad --server {server!r}: {error}") from None
     if insecure:
         if not is_loopback(server):
-            raise SettingsError(f"--insecure is for loopback only, and {server} is not")
+            raise SettingsError(
+                f"--insecure is allowed only for loopback addresses, not for {server}"
+            )
         return Connection(server, None, name)
     folder = certs or LOCAL_FOLDER / "certs"
-    if folder.suffix == ".pem":  # one is named, in place of that by the name of the role
+    if folder.suffix == ".pem":  # An explicit certificate overrides the default for the role.
         folder, name = folder.parent, folder.stem
     for file in ("ca.pem", f"{name}.pem", f"{name}.key"):
         if not (folder / file).is_file():
             raise CertificateError(
-                f"{folder / file} is not there",
-                "name one with --certs FOLDER/NAME.pem, or make certificates: mailraft certs init",
+                f"{folder / file} does not exist",
+                "specify a certificate with --certs FOLDER/NAME.pem, or create one: "
+                "mailraft certs init",
             )
     return Connection(server, folder, name)

@@ -1,4 +1,4 @@
-"""How commands show nodes, shards, jobs and alarms: JSON for programs, words for people."""
+"""Formats nodes, shards, jobs and alarms for CLI output, as JSON and as text."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ _FINISHED = ("succeeded", "failed", "cancelled")
 
 
 def word(name: str, prefix: str) -> str:
-    """NODE_STATE_ACTIVE: active."""
+    """Convert an enum name to its display form: NODE_STATE_ACTIVE becomes "active"."""
     return name.removeprefix(prefix).lower().replace("_", "-")
 
 
 def size(count: int) -> str:
-    """Bytes with a unit: 4.1 GiB."""
+    """Format a number of bytes with a binary unit, for example "4.1 GiB"."""
     number = float(count)
     for unit in ("B", "KiB", "MiB", "GiB"):
         if number < 1024:
@@ -25,7 +25,7 @@ def size(count: int) -> str:
 
 
 def duration(milliseconds: int) -> str:
-    """The largest unit that says it exactly: 90000 is 90s, 0 is 0."""
+    """Format milliseconds in the largest unit that divides them: 90000 is "90s", and 0 is "0"."""
     for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
         if milliseconds and milliseconds % length == 0:
             return f"{milliseconds // length}{unit}"
@@ -98,18 +98,21 @@ def role(replica: cluster_pb2.Replica) -> str:
 
 
 def behind(status: cluster_pb2.ShardStatus) -> dict[int, int | None]:
-    """Replica to how many entries of its leader's log are not on its disk; None: not known."""
+    """Return, for each replica ID, the number of log entries that the replica has yet to persist.
+
+    The lag is relative to the most advanced replica. It is None if it is unknown.
+    """
     last = max((each.durable_index for each in status.replicas), default=0)
 
     def lacks(index: int) -> int | None:
-        # Between two histories of a shard there are numbers that no entry has.
+        # Log indexes jump after a forced recovery, so they cannot be compared across histories.
         return last - index if index and history_of(index) == history_of(last) else None
 
     return {each.replica_id: lacks(each.durable_index) for each in status.replicas}
 
 
 def live(status: cluster_pb2.ShardStatus) -> str:
-    """Replicas that are, of those that the map has: 3/3."""
+    """Format the numbers of live and of configured replicas of a shard, for example "3/3"."""
     states = (cluster_pb2.REPLICA_STATE_LEADING, cluster_pb2.REPLICA_STATE_FOLLOWING)
     return f"{sum(each.state in states for each in status.replicas)}/{len(status.shard.replicas)}"
 
@@ -152,7 +155,7 @@ def job_is_open(job: job_pb2.Job) -> bool:
 
 
 def job_what(cluster: ClusterStatus, spec: job_pb2.JobSpec) -> str:
-    """In words: move s17 n1→n4."""
+    """Return a short description of a job, for example "move s17 n1→n4"."""
     match spec.WhichOneof("spec"):
         case "move":
             return f"move {move(cluster, spec.move)}"
@@ -173,7 +176,7 @@ def move(cluster: ClusterStatus, spec: job_pb2.MoveSpec) -> str:
 
 
 def took_s(job: job_pb2.Job) -> float:
-    """From its creation to its end; of an open one to its last known start: 0."""
+    """Return the seconds from a job's creation to its end, or 0 if the job has not finished."""
     return max(0, job.finished_time_ms - job.created_time_ms) / 1000
 
 

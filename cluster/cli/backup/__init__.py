@@ -1,1 +1,1 @@
-"""mailraft backup and mailraft restore."""
+"""The `mailraft backup` and `mailraft restore` commands."""

@@ -1,4 +1,4 @@
-"""mailraft backup: create, list, verify and prune backups, and archive the log."""
+"""The `mailraft backup` commands: create, list, verify and prune backups, and archive the log."""
 
 from __future__ import annotations
 
@@ -33,25 +33,36 @@ app = typer.Typer(
 StoreOption = Annotated[
     Path,
     typer.Option(
-        "--store", envvar="MAILRAFT_BACKUP_STORE", metavar="FOLDER", help="Folder of the backups."
+        "--store",
+        envvar="MAILRAFT_BACKUP_STORE",
+        metavar="FOLDER",
+        help="Directory that holds the backups.",
     ),
 ]
 OfOption = Annotated[
     str,
-    typer.Option("--of", metavar="CLUSTER", help="Id of the cluster, if the folder has several."),
+    typer.Option(
+        "--of",
+        metavar="CLUSTER",
+        help="Cluster ID, if the store holds backups of several clusters.",
+    ),
 ]
 ScratchOption = Annotated[
     Path | None,
     typer.Option(
         "--scratch",
         metavar="FOLDER",
-        help="For temporary files, as large as one shard. Default: that of the system.",
+        help="Directory for temporary files, with space for one shard. Default: the system's "
+        "temporary directory.",
     ),
 ]
 RateOption = Annotated[
     int,
     typer.Option(
-        "--rate", min=0, metavar="MIB", help="At most so many MiB/s from a node; 0: its own limit."
+        "--rate",
+        min=0,
+        metavar="MIB",
+        help="Read at most this many MiB/s from each node; 0 uses the node's own limit.",
     ),
 ]
 
@@ -62,12 +73,15 @@ async def create(
     it: Session,
     store: StoreOption,
     full: Annotated[
-        bool, typer.Option("--full", help="Read all bodies, not only those that are new.")
+        bool, typer.Option("--full", help="Read all message bodies, not only new ones.")
     ] = False,
     rate: RateOption = 0,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Back up every shard, while the cluster serves. Bodies that the last backup has are not read.
+    """Back up every shard while the cluster is online.
+
+    The backup is incremental: message bodies that are already in the previous backup are not read
+    again.
 
     Example: mailraft backup create --store /srv/backup
     """
@@ -94,21 +108,32 @@ async def stream(
     it: Session,
     store: StoreOption,
     base_every: Annotated[
-        float, typer.Option(min=0, metavar="HOURS", help="Time between two backups; 0: no more.")
+        float,
+        typer.Option(
+            min=0,
+            metavar="HOURS",
+            help="Interval between base backups; 0 disables periodic backups.",
+        ),
     ] = 24.0,
     keep: Annotated[
-        int, typer.Option(min=0, help="Keep so many backups, and prune others; 0: keep all.")
+        int, typer.Option(min=0, help="Keep this many backups and prune older ones; 0 keeps all.")
     ] = 0,
     for_: Annotated[
         float,
-        typer.Option("--for", min=0, metavar="SECONDS", help="Stop after this time; 0: run on."),
+        typer.Option(
+            "--for",
+            min=0,
+            metavar="SECONDS",
+            help="Stop after this many seconds; 0 runs until interrupted.",
+        ),
     ] = 0.0,
     rate: RateOption = 0,
 ) -> None:
-    """Archive the log of all shards as it grows.
+    """Continuously archive the Raft log of every shard.
 
-    With it any point in time can be restored. Ctrl-C ends it, and the next start continues. It
-    begins with a backup, and takes another one where the log has a gap.
+    The archive allows point-in-time recovery. Stop the command with Ctrl-C; the next run resumes
+    where it stopped. It starts by taking a base backup, and takes another whenever the archived log
+    has a gap.
 
     Example: mailraft backup stream --store /srv/backup --keep 14
     """
@@ -144,7 +169,7 @@ def list_(
     of: OfOption = "",
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """List backups, and how far the archived log goes.
+    """List backups and show how far the log is archived.
 
     Example: mailraft backup list --store /srv/backup
     """
@@ -185,7 +210,8 @@ def list_(
 def verify(
     store: StoreOption,
     ids: Annotated[
-        list[str] | None, typer.Argument(metavar="[BACKUP]...", help="Default: all of them.")
+        list[str] | None,
+        typer.Argument(metavar="[BACKUP]...", help="IDs of the backups to verify. Default: all."),
     ] = None,
     of: OfOption = "",
     scratch: ScratchOption = None,
@@ -193,8 +219,8 @@ def verify(
 ) -> None:
     """Check that every backup can be restored.
 
-    Reads everything, and restores each shard of each backup into a temporary folder, with the log
-    that follows it. Exit status 1: there are problems, which are listed.
+    Reads all data, and restores each shard of each backup into a temporary directory together with
+    the archived log that follows it. Lists any problems and then exits with status 1.
 
     Example: mailraft backup verify --store /srv/backup
     """
@@ -209,7 +235,7 @@ def verify(
         with progress("verifying", total) as bar:
             found = verified(folder, cluster_id, tuple(ids or ()), bar.advance, folder=scratch)
         if ids and found.backups < len(set(ids)) and not found.problems:
-            raise BackupNotFoundError("there is no such backup", "see: mailraft backup list")
+            raise BackupNotFoundError("no such backup", "see: mailraft backup list")
     for problem in found.problems if output is Output.TABLE else ():
         say(problem, err=True)
     line = (
@@ -227,12 +253,12 @@ def verify(
 @app.command()
 def prune(
     store: StoreOption,
-    keep: Annotated[int, typer.Option(min=1, help="How many of the newest to keep.")],
+    keep: Annotated[int, typer.Option(min=1, help="Number of most recent backups to keep.")],
     of: OfOption = "",
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Remove older backups, and nothing that a kept one needs.
+    """Remove old backups, keeping all data that newer ones need.
 
     Example: mailraft backup prune --store /srv/backup --keep 14
     """
@@ -251,7 +277,10 @@ def prune(
 
 
 def opened(store: Path, of: str) -> tuple[Folder, str]:
-    """The store and whose backups are meant. Raises NoStoreError, BackupNotFoundError."""
+    """Open the backup store and return it with the ID of the cluster whose backups are used.
+
+    Raises NoStoreError or BackupNotFoundError.
+    """
     from mailraft.cluster.backup.format.manifest import only_cluster
     from mailraft.cluster.backup.format.store import Folder
 
@@ -259,7 +288,7 @@ def opened(store: Path, of: str) -> tuple[Folder, str]:
     return folder, of or only_cluster(folder)
 
 
-# ---- inside --------------------------------------------------------------------------------------
+# ---- helpers -------------------------------------------------------------------------------------
 
 
 async def _take(it: Session, nodes: Nodes, store: BackupStore, full: bool, rate: int) -> Manifest:

@@ -1,4 +1,4 @@
-"""mailraft restore: restore an account, or a cluster into another one."""
+"""The `mailraft restore` commands: restore one account, or a whole cluster into a new one."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ AtOption = Annotated[
         "--at",
         parser=time_ms,
         metavar="TIME",
-        help="Point in time, for example 2026-11-24T12:00:00Z. Default: the newest in the archive.",
+        help="Point in time to restore, for example 2026-11-24T12:00:00Z. Default: the latest "
+        "archived state.",
         show_default=False,
     ),
 ]
@@ -54,24 +55,25 @@ async def restore_account(
         ),
     ] = "",
     keep_new: Annotated[
-        bool, typer.Option("--keep-new", help="Keep mail and mailboxes that came later.")
+        bool, typer.Option("--keep-new", help="Keep messages and mailboxes that were added later.")
     ] = False,
     before_recovery: Annotated[
         bool,
         typer.Option(
             "--before-recovery",
-            help="Restore what `mailraft unsafe recover` lost, and nothing else.",
+            help="Restore only the data that `mailraft unsafe recover` lost.",
         ),
     ] = False,
     of: OfOption = "",
     scratch: ScratchOption = None,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Restore an account to a point in time, in place or into another account.
+    """Restore an account to a point in time.
 
-    In place, mail that did not change keeps its ids and UIDs; the rest is written again under new
-    ones. Mail that came later is expunged, and can be undeleted; with --keep-new it stays, and so
-    do mailboxes that were created or renamed later. What another account has stays.
+    In an in-place restore, unchanged messages keep their IDs and UIDs, and the others are written
+    again with new ones. Messages that arrived later are expunged and can be undeleted. With
+    --keep-new they are kept, as are mailboxes that were created or renamed later. With --into, the
+    existing contents of the target account are kept.
 
     Example: mailraft restore account alice --store /srv/backup
     """
@@ -102,7 +104,9 @@ async def restore_account(
         f" mailboxes={written.mailboxes}"
     )
     if written.left:
-        line += f" left={len(written.left)} (mail came into mailboxes that were not there then)"
+        line += (
+            f" left={len(written.left)} (newer mailboxes that were kept because they received mail)"
+        )
     line += f" in {time.monotonic() - began_s:.1f} s"
     it.tell(line, asdict(written), dry=dry_run)
     _tell_rest(it, written.notes, written.damaged)
@@ -121,11 +125,11 @@ async def restore_cluster(
     scratch: ScratchOption = None,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Restore every account of a backup into this cluster.
+    """Restore every account in a backup into this cluster.
 
-    It may have another size. Its settings are restored too (`mailraft settings get`). Run it again
-    after an interruption, and it continues. Clients may use the new cluster meanwhile: their
-    changes stay.
+    The cluster may differ in size from the original. Cluster settings (`mailraft settings get`) are
+    restored too. If the restore is interrupted, run it again to resume. Clients may use the new
+    cluster during the restore, and their changes are kept.
 
     Example: mailraft restore cluster --store /srv/backup
     """
@@ -152,31 +156,30 @@ async def restore_cluster(
                 tell=bar.advance,
             )
     line = (
-        f"restored shards={done.shards} accounts={done.accounts} messages={done.messages}"
-        f" appended={done.appended} kept={done.kept} deleted={done.deleted}"
-        f" bytes={size(done.new_bytes)}"
-        f" newest={when(done.clock_ms)} settings={','.join(changed) or 'as they were'}"
-        f" in {time.monotonic() - began_s:.1f} s"
+        f"restored shards={done.shards} accounts={done.accounts} messages={done.messages} "
+        f"appended={done.appended} kept={done.kept} deleted={done.deleted} "
+        f"bytes={size(done.new_bytes)} newest={when(done.clock_ms)} "
+        f"settings={','.join(changed) or 'unchanged'} in {time.monotonic() - began_s:.1f} s"
     )
     it.tell(line, {**asdict(done), "settings": changed}, dry=dry_run)
     _tell_rest(it, done.notes, [*done.failed, *done.damaged])
 
 
 def _tell_rest(it: Session, notes: list[str], problems: list[str]) -> None:
-    """What is otherwise than it was; leaves with an error if something could not be restored."""
+    """Print the notes and problems of a restore, and exit with an error if there are problems."""
     if it.output is Output.TABLE:
         for note in notes:
             say(note)
         for problem in problems:
             say(problem, err=True)
     if problems:
-        message = f"{len(problems)} messages or accounts could not be restored whole"
-        hint = "all else is there; see what another backup has: mailraft backup verify"
+        message = f"{len(problems)} messages or accounts could not be restored intact"
+        hint = "everything else was restored; to find an intact backup, run: mailraft backup verify"
         fail(it.output, "BACKUP_DAMAGED", message, hint, ExitCode.FAILED)
 
 
 async def _bring(it: Session, wanted: admin_pb2.Settings | None, *, dry_run: bool) -> list[str]:
-    """Make the settings of the cluster what they were; the names of those that differed."""
+    """Restore the cluster settings from the backup and return the names of those that differed."""
     if wanted is None:
         return []
     now = await it.operator.settings()

@@ -1,1 +1,1 @@
-"""Commands about accounts and their mail."""
+"""The CLI commands that manage accounts and their mail."""

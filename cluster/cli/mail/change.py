@@ -1,4 +1,4 @@
-"""mailraft mail move, copy, flag, expunge: what changes the messages that a query chooses."""
+"""The `mailraft mail` commands that modify messages: move, copy, flag and expunge."""
 
 from __future__ import annotations
 
@@ -20,33 +20,33 @@ from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.progress import progress
 from mailraft.v1 import mailbox_pb2
 
-# Of one command: others get their turn between two.
+# The batch size of one write. It is limited so that other clients' writes can run between batches.
 MESSAGES_AT_ONCE = 500
 
 QueryArgument = Annotated[
     list[str],
     typer.Argument(
-        metavar="QUERY", help="Which messages: ids, UIDs, or a search as `mail search` has it."
+        metavar="QUERY", help="Message IDs, UIDs, or a search query as in `mail search`."
     ),
 ]
 FLAGS_HELP = "seen, flagged, answered, draft, deleted, or any keyword; may be repeated."
 
-# Changes some messages, and answers which ones it changed, by whatever tells them apart.
+# Modifies one batch of messages and returns a unique key (ID or UID) for each message that changed.
 Step = Callable[[Messages], Awaitable[Collection[object]]]
 
 
 @dataclass(slots=True)
 class _Chosen:
-    """By ids, or by their UIDs in each mailbox, under its UIDVALIDITY."""
+    """The messages to modify, identified either by ID or by mailbox, UIDVALIDITY and UID."""
 
     choice: Choice
     target: mailbox_pb2.Mailbox
     count: int = 0
-    ids: dict[str, None] = field(default_factory=dict)  # a search may tell one twice
+    ids: dict[str, None] = field(default_factory=dict)  # A search may return duplicates.
     uids: dict[tuple[str, int], list[int]] = field(default_factory=lambda: defaultdict(list))
 
     def batches(self) -> Iterator[tuple[int, Messages]]:
-        """With how many there are in each. UIDs come in their order."""
+        """Yield the size and the messages of each batch. UIDs are yielded in ascending order."""
         ids = list(self.ids)
         for start in range(0, len(ids), MESSAGES_AT_ONCE):
             some = ids[start : start + MESSAGES_AT_ONCE]
@@ -89,7 +89,9 @@ async def copy(
     query: QueryArgument,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Put messages into one mailbox more. The quota counts them once, and flags are shared.
+    """Copy messages to another mailbox.
+
+    A copied message counts only once against the quota, and its copies share their flags.
 
     Example: mailraft mail copy alice Project subject budget
     """
@@ -113,16 +115,16 @@ async def flag(
 ) -> None:
     r"""Add and remove flags and keywords.
 
-    As IMAP and JMAP have them: seen, \Seen and $seen are one.
+    Both the IMAP and the JMAP spelling are accepted: seen, \Seen and $seen are the same flag.
 
     Example: mailraft mail flag alice from bob --add seen --remove flagged
     """
     added, removed = set(map(keyword, add)), set(map(keyword, remove))
     if not added | removed:
-        raise SettingsError("no flag is named", "give --add FLAG or --remove FLAG")
+        raise SettingsError("no flag was specified", "use --add FLAG or --remove FLAG")
     if added & removed:
         raise SettingsError(f"{', '.join(added & removed)}: both added and removed")
-    # The flag Deleted belongs to a place, all others to the message.
+    # The Deleted flag is stored per mailbox; all other flags are stored per message.
     mark = None
     if DELETED in added | removed:
         mark = DELETED in added
@@ -149,15 +151,16 @@ async def expunge(
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Remove messages: from the mailbox that the query names, else from all.
+    """Expunge messages.
 
-    `mail undelete` brings them back for a while: seven days, unless set otherwise.
+    Messages are expunged from the mailbox that the query names, or else from all mailboxes. `mail
+    undelete` can restore them during the undelete window (seven days by default).
 
     Example: mailraft mail expunge alice mailbox Trash savedbefore 30d --yes
 
     Example: mailraft mail expunge alice mailbox INBOX deleted
     """
-    # As a whole they can come back to all of their mailboxes.
+    # Messages that are expunged by ID can be undeleted into all of their mailboxes.
     asked = parse(query)
     chosen = await _choose(it, account, asked, by_id=not (asked.mailbox or asked.uids))
 
@@ -177,7 +180,11 @@ async def expunge(
 async def _choose(
     it: Session, account: str, query: Query, *, to: str = "", by_id: bool = False
 ) -> _Chosen:
-    """to: without those that are there. by_id: as a whole, wherever they are."""
+    """Collect the messages that match the query.
+
+    Messages that are only in the mailbox `to` are skipped. With `by_id`, messages are identified by
+    ID, so that the change applies in all of their mailboxes.
+    """
     choice = await choose(it.client, account, query)
     chosen = _Chosen(choice, choice.find(to) if to else mailbox_pb2.Mailbox())
     async for message in choice.messages():
@@ -200,7 +207,7 @@ async def _carry_out(
     *,
     dry_run: bool,
 ) -> None:
-    """Step by step, and tell how many messages it was."""
+    """Apply `step` to each batch of messages and print the number of messages that changed."""
     changed: set[object] = set()
     try:
         with progress(done, chosen.count, in_bytes=False) as bar:
@@ -209,7 +216,7 @@ async def _carry_out(
                 bar.advance(count)
     except BaseException:
         if it.output is Output.TABLE and changed:
-            say(f"{done} {len(changed)} of {chosen.count} messages before this:", err=True)
+            say(f"{done} {len(changed)} of {chosen.count} messages before this error:", err=True)
         raise
     count = chosen.count if dry_run else len(changed)
     line, described = f"{done} {account} messages={count}", {"account": account, done: count}

@@ -1,4 +1,4 @@
-"""Finds the messages of an account that a query chooses."""
+"""Finds the messages of an account that match a query."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mailraft.wire.limits import PAGE_SIZE_MAX
 
 
 class Choice:
-    """Its mailboxes are those of the account when it began."""
+    """The messages that match a query, resolved against a snapshot of the account's mailboxes."""
 
     def __init__(
         self,
@@ -27,27 +27,30 @@ class Choice:
         self._mailboxes = mailboxes
         named = query.mailbox or ("INBOX" if query.uids else "")
         self._mailbox = self.find(named) if named else None
-        self.mailbox_id = self._mailbox.id if self._mailbox else ""  # empty: all are searched
+        self.mailbox_id = self._mailbox.id if self._mailbox else ""  # Empty means all mailboxes.
         self._only = query.filter(lambda each: self.find(each).id)
 
     @cached_property
     def paths(self) -> dict[str, str]:
-        """Of all mailboxes, by id."""
+        """The paths of all mailboxes of the account, by mailbox ID."""
         return paths.paths(self._mailboxes)
 
     def find(self, named: str) -> mailbox_pb2.Mailbox:
         return paths.find(self._mailboxes, named)
 
     def places(self, message: message_pb2.Message) -> list[message_pb2.Membership]:
-        """Where it is, as far as that was asked for."""
+        """Return the message's memberships in the queried mailbox, or all if the query names
+        none.
+        """
         return [each for each in message.memberships if self.mailbox_id in ("", each.mailbox_id)]
 
     async def messages(
         self, view: MessageView = MessageView.BASIC
     ) -> AsyncGenerator[message_pb2.Message, None]:
-        """Page by page, the newest first, or in the order in which they were named.
+        """Yield the matching messages: newest first for a search, otherwise in the order requested.
 
-        Raises MessageNotFoundError for an id that names nothing, and for UIDs if all of them do.
+        Raises MessageNotFoundError if any requested ID does not exist, or if none of the requested
+        UIDs exists.
         """
         if self._query.ids or self._query.uids:
             found = self._named(view)
@@ -77,7 +80,7 @@ class Choice:
                 )
                 lost = [*page.not_found_ids, *(m.id for m in page.messages if not self.places(m))]
                 if lost:
-                    raise errors.MessageNotFoundError(f"no such message here: {', '.join(lost)}")
+                    raise errors.MessageNotFoundError(f"no such message: {', '.join(lost)}")
                 for each in page.messages:
                     yield each
                 count += len(page.messages)
@@ -86,18 +89,21 @@ class Choice:
                     break
             if not count:
                 where = self.paths[self.mailbox_id]
-                raise errors.MessageNotFoundError(f"no message in {where} has such a UID")
+                raise errors.MessageNotFoundError(f"no message with that UID in {where}")
 
 
 async def choose(client: AsyncClient, account: str, query: Query) -> Choice:
-    """Raises MailboxNotFoundError for one that the query names."""
+    """Resolve a query against the account's mailboxes.
+
+    Raises MailboxNotFoundError if the query names a mailbox that does not exist.
+    """
     return Choice(client, account, query, await client.list_mailboxes(account))
 
 
 def uid_set(
     mailbox_id: str, uid_validity: int, pairs: Iterable[tuple[int, int]]
 ) -> common_pb2.UidSet:
-    """These UIDs, in their order and each once."""
+    """Build a sorted UidSet from inclusive UID ranges, merging those that overlap or touch."""
     ranges: list[int] = []
     for first, last in sorted(pairs):
         if ranges and first <= ranges[-1] + 1:

@@ -1,4 +1,4 @@
-"""mailraft mail export: brings folders of files to what accounts have."""
+"""The `mailraft mail export` command, which synchronizes a directory of files with an account."""
 
 from __future__ import annotations
 
@@ -24,51 +24,62 @@ async def export(
     *,
     accounts: Annotated[
         list[str] | None,
-        typer.Argument(metavar="ACCOUNT", help="Of several, each has a folder in FOLDER."),
+        typer.Argument(
+            metavar="ACCOUNT",
+            help="Accounts to export. If there are several, each gets a subdirectory of FOLDER.",
+        ),
     ] = None,
     folder: Annotated[
-        Path, typer.Argument(metavar="FOLDER", help="Where to write; made if it is not there.")
+        Path,
+        typer.Argument(metavar="FOLDER", help="Output directory; created if it does not exist."),
     ],
     every: Annotated[
-        bool, typer.Option("--all", help="Export all accounts, each to a folder in FOLDER.")
+        bool, typer.Option("--all", help="Export all accounts, each to a subdirectory of FOLDER.")
     ] = False,
     format_: Annotated[
         Format,
         typer.Option(
             "--format",
-            help="mbox: a file for each mailbox, for mutt and others. thunderbird: the same, laid "
-            "out as its Local Folders. maildir: Maildir++, for Dovecot and mutt. eml: a file for "
-            "each message.",
+            help="mbox: one file per mailbox, for mutt and others. thunderbird: mbox files in "
+            "the layout of Thunderbird's Local Folders. maildir: Maildir++, for Dovecot and "
+            "mutt. eml: one file per message.",
         ),
     ] = Format.MBOX,
     mailbox: Annotated[
-        str, typer.Option("--mailbox", help="Only this one: its path, its id, or INBOX.")
+        str, typer.Option("--mailbox", help="Export only this mailbox (path, ID or INBOX).")
     ] = "",
 ) -> None:
-    """Export mail to files. Run it again after an interruption, or later: FOLDER follows the
-    account. New mail comes, flags and mailboxes change, and what was expunged or moved away goes.
+    """Export mail to files.
 
-    The bytes are as they were delivered. Flags and dates are where other programs look for them,
-    and all that is known of a message is in index.jsonl. Damaged messages are skipped and listed,
-    and make the exit status 1.
+    Run the command again to resume after an interruption, or later to update FOLDER: new messages
+    are added, flags and mailboxes are updated, and messages that were expunged or moved away are
+    removed.
+
+    Messages are written byte for byte as they were delivered. Flags and dates are stored where
+    other programs expect them, and index.jsonl holds all metadata of each message. Damaged messages
+    are skipped and listed, and the exit status is then 1.
 
     Example: mailraft mail export alice backup --format mbox
     """
     from mailraft.cluster.migrate.exports.exporter import Exporter, Report, open_target
 
     if every == bool(accounts):
-        raise SettingsError("name an account or --all", "mailraft mail export ACCOUNT FOLDER")
+        raise SettingsError(
+            "specify either an account or --all", "mailraft mail export ACCOUNT FOLDER"
+        )
     if every:
         accounts = sorted([each.account_id async for each in it.client.list_accounts()])
     apart = every or len(accounts or []) > 1
     if apart and any((folder / name).exists() for name in (INDEX_NAME, HIDDEN_INDEX_NAME)):
-        raise SettingsError(f"{folder} has the mail of one account", "name another folder")
+        raise SettingsError(
+            f"{folder} already holds the export of a single account", "choose another directory"
+        )
     reports: dict[str, Report] = {}
-    without = 0  # accounts that lack the mailbox
+    without = 0  # The number of accounts that lack the mailbox.
     for account in accounts or []:
         place = folder / account_folder(account) if apart else folder
         try:
-            await it.client.get_account(account)  # before a folder is made for it
+            await it.client.get_account(account)  # Fail before creating a directory.
             target = open_target(place, format_)
             reports[account] = await Exporter(it.client, account, target, mailbox).run()
         except (SettingsError, errors.AccountNotFoundError) as error:
@@ -79,7 +90,7 @@ async def export(
             if not apart:
                 raise
             without += 1
-            reports[account] = Report(notes=[f"it has no mailbox {mailbox}"])
+            reports[account] = Report(notes=[f"the account has no mailbox {mailbox}"])
             if without == len(accounts or []):
                 raise
     _tell(it, reports, apart=apart)

@@ -1,4 +1,4 @@
-"""mailraft mail import: mail from elsewhere into an account."""
+"""The `mailraft mail import` command, which imports mail from files or an IMAP server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from mailraft.wire import errors
 if TYPE_CHECKING:
     from mailraft.cluster.migrate.imports.report import Report
 
-NAMED_MAX = 3  # of files that were passed over for the same reason
+NAMED_MAX = 3  # The most file names to print for each reason for ignoring files.
 
 
 @client_command
@@ -32,58 +32,66 @@ async def import_(
         str,
         typer.Argument(
             metavar="SOURCE",
-            help="An mbox, a Maildir, .eml files, Apple Mail's, or a folder with any of them; or "
-            "imaps://user@host for a server.",
+            help="An mbox file, a Maildir, .eml files, an Apple Mail export, or a directory that "
+            "contains any of these; or imaps://user@host for an IMAP server.",
         ),
     ],
     mailbox: Annotated[
-        str, typer.Option("--mailbox", help="Put all into this one: its path, its id, or INBOX.")
+        str,
+        typer.Option("--mailbox", help="Import everything into this mailbox (path, ID or INBOX)."),
     ] = "",
     create: Annotated[
         bool, typer.Option("--create", help="Create the account if it does not exist.")
     ] = False,
     expunge: Annotated[
-        bool, typer.Option("--expunge", help="Expunge what is no longer in the source.")
+        bool, typer.Option("--expunge", help="Expunge messages that are no longer in the source.")
     ] = False,
     keep_uids: Annotated[
         bool,
         typer.Option(
             "--keep-uids",
-            help="Keep UIDs and UIDVALIDITY, so that mail programs need not fetch mail again. "
-            "For mailboxes that have had no mail; later runs keep them too.",
+            help="Preserve UIDs and UIDVALIDITY, so that mail clients need not download messages "
+            "again. Requires mailboxes that have never held mail; later runs preserve them "
+            "too.",
         ),
     ] = False,
     again: Annotated[
-        bool, typer.Option("--again", help="Import again what was expunged from the account since.")
+        bool,
+        typer.Option(
+            "--again", help="Re-import messages that have since been expunged from the account."
+        ),
     ] = False,
     dialect: Annotated[
         Dialect | None,
         typer.Option(
-            "--dialect", help="Of mbox files. Default: mboxcl2 where a file shows it, else mboxrd."
+            "--dialect",
+            help="The mbox dialect. Default: mboxcl2 if detected in a file, otherwise mboxrd.",
         ),
     ] = None,
     password_file: Annotated[
         Path | None,
         typer.Option(
             "--password-file",
-            help="File with the password for an IMAP server. Default: what MAILRAFT_IMAP_PASSWORD "
-            "says, or it is asked for.",
+            help="File that contains the IMAP password. Default: the value of "
+            "MAILRAFT_IMAP_PASSWORD, or else a prompt.",
         ),
     ] = None,
     state: Annotated[
         Path | None,
         typer.Option(
             "--state",
-            help="File that records the progress. Default: beside the source, "
-            "for a server in this folder.",
+            help="File that records the progress. Default: next to the source, or in the current "
+            "directory for an IMAP server.",
         ),
     ] = None,
 ) -> None:
-    """Import mail. Run it again after an interruption, or later for what came since: nothing is
-    imported twice, and flags and folders that changed follow.
+    """Import mail from files or from an IMAP server.
 
-    Folders, flags, keywords and dates are kept, as far as the source has them. What cannot be
-    imported is listed with the reason, and makes the exit status 1.
+    Run the command again to resume after an interruption, or later to import new messages. No
+    message is imported twice, and changes to flags and folders are applied.
+
+    Folders, flags, keywords and dates are preserved if the source has them. Anything that cannot be
+    imported is listed with the reason, and the exit status is then 1.
 
     Example: mailraft mail import alice Maildir --create
     """
@@ -93,11 +101,13 @@ async def import_(
     from mailraft.cluster.migrate.sources.reading import Files, check_there
 
     if keep_uids and mailbox:
-        raise SettingsError("--keep-uids needs a mailbox for each folder", "leave out --mailbox")
+        raise SettingsError(
+            "--keep-uids needs a separate mailbox for each folder", "omit --mailbox"
+        )
     server = open_server(source, password_file) if "://" in source else None
     path = Path(server.name if server else source)
     if not server:
-        check_there(path)  # before a state is made beside it
+        check_there(path)  # Fail before creating a state file next to the source.
     with (
         contextlib.closing(server) if server else contextlib.nullcontext(),
         State.open(state or state_path(path, account), account) as done,
@@ -126,7 +136,7 @@ def _tell(it: Session, report: Report) -> None:
             say(f"skipped {each}", err=True)
         for why, names in report.passed_over.items():
             named = ", ".join(names[:NAMED_MAX]) + (", ..." if len(names) > NAMED_MAX else "")
-            say(f"passed over {len(names)}, {why}: {named}", err=True)
+            say(f"ignored {len(names)}, {why}: {named}", err=True)
         for each in report.notes:
             say(each, err=True)
     found = dataclasses.asdict(report)

@@ -1,4 +1,4 @@
-"""mailraft account password and account import: the credentials of accounts."""
+"""The `mailraft account password` and `mailraft account import` commands."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def password(
     list_: Annotated[bool, typer.Option("--list", help="List the names of all passwords.")] = False,
     delete: Annotated[bool, typer.Option("--delete", help="Delete the password.")] = False,
 ) -> None:
-    """Set a password with which mail programs can log in.
+    """Set the password that mail clients use to log in.
 
     Example: mailraft account password alice --name phone
     """
@@ -64,7 +64,7 @@ def read_hash(which: str, *, stdin: bool, hash_of_user: str = "") -> str:
     try:
         if hash_of_user:
             if not text.startswith(("{", "$")):  # It may be a password that resembles a DES hash.
-                raise ValueError("this is no password hash: it must begin with {SCHEME} or $")
+                raise ValueError("not a password hash: it must begin with {SCHEME} or $")
             return passwords.from_dovecot(text, hash_of_user)
         return passwords.hashed(text)
     except ValueError as error:
@@ -85,10 +85,10 @@ async def import_(
     ] = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Import the passwords and quotas of accounts from another mail server.
+    """Import passwords and quotas from another mail server.
 
-    The first line of a user counts. A locked user gets no password. A line with a rule that cannot
-    be honored, such as allow_nets, is refused with the reason.
+    If a user appears on several lines, the first is used. A locked user gets no password. A line
+    with a rule that mailraft cannot enforce, such as allow_nets, is rejected with the reason.
 
     Example: mailraft account import /etc/dovecot/users --create
     """

@@ -1,4 +1,4 @@
-"""mailraft mail: deliver, list, search, fetch and undelete messages."""
+"""The `mailraft mail` commands that deliver, list, search, fetch and undelete messages."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ app = typer.Typer(
 PAGE_SIZE = 500
 INBOX = "INBOX"
 
-LimitOption = Annotated[int, typer.Option("--limit", min=1, help="How many, the newest first.")]
+LimitOption = Annotated[
+    int, typer.Option("--limit", min=1, help="Maximum number of messages, newest first.")
+]
 
 
 @app.command()
@@ -41,7 +43,8 @@ LimitOption = Annotated[int, typer.Option("--limit", min=1, help="How many, the 
 async def deliver(
     it: Session,
     file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="One message as it is; -: standard input.")
+        Path,
+        typer.Argument(metavar="FILE", help="File with one raw message, or - for standard input."),
     ] = Path("-"),
     to: Annotated[
         list[str], typer.Option("--to", metavar="ACCOUNT", help="A recipient; may be repeated.")
@@ -50,7 +53,7 @@ async def deliver(
         bool, typer.Option("--create", help="Create recipients' accounts that do not exist.")
     ] = False,
     mailbox: Annotated[
-        str, typer.Option("--mailbox", help="Deliver to this one: its path, or its id.")
+        str, typer.Option("--mailbox", help="Deliver to this mailbox (path or ID).")
     ] = INBOX,
 ) -> None:
     """Deliver one message to the INBOX of each recipient.
@@ -58,7 +61,7 @@ async def deliver(
     Example: mailraft mail deliver message.eml --to alice --to bob --create
     """
     if not to:
-        raise SettingsError("nobody to deliver to", "name a recipient with --to ACCOUNT")
+        raise SettingsError("no recipient was specified", "specify a recipient with --to ACCOUNT")
     raw = _read(file)
     for account in to if create else ():
         with contextlib.suppress(errors.AccountExistsError):
@@ -80,7 +83,7 @@ async def list_(
     mailbox: MailboxArgument = INBOX,
     limit: LimitOption = 50,
 ) -> None:
-    """List a mailbox, newest first.
+    """List the messages in a mailbox, newest first.
 
     Example: mailraft mail list alice INBOX --limit 10
 
@@ -119,23 +122,24 @@ async def search(
     query: change.QueryArgument = [],  # noqa: B006  # typer copies it
     limit: LimitOption = 50,
 ) -> None:
-    """Search an account, newest first.
+    """Search the messages of an account, newest first.
 
-    All conditions have to hold. They are those of IMAP SEARCH:
+    A message must match all conditions. The conditions are those of IMAP SEARCH:
 
     \b
       from, to, cc, bcc, subject, body, text WORD
       header NAME WORD
-      since, before, on DATE     2026-01-01, or 30d: 30 days ago; in UTC
-      sentsince, savedsince ...  by the Date header, or by when it came there
+      since, before, on DATE     2026-01-01, or 30d for 30 days ago; in UTC
+      sentsince, savedsince ...  by the Date header, or by the time saved to the mailbox
       larger, smaller SIZE       500k, 5M
       seen, flagged, answered, draft, deleted, unseen, unflagged ...
       keyword, unkeyword WORD
       attachment
-      mailbox PATH               else all mailboxes are searched
+      mailbox PATH               by default, all mailboxes are searched
       not CONDITION, or CONDITION CONDITION, ( CONDITION ... )
 
-    Or name messages: ids (M1v), or UIDs (17, 20:25) of that mailbox, else of the INBOX.
+    Alternatively, list message IDs (M1v) or UIDs (17, 20:25). UIDs refer to the given mailbox, or
+    else to the INBOX.
 
     Example: mailraft mail search alice from bob since 2026-01-01 unseen
 
@@ -166,11 +170,13 @@ async def fetch(
     it: Session,
     account: AccountArgument,
     message: Annotated[
-        str, typer.Argument(metavar="MESSAGE", help="Its id or UID, as list shows.")
+        str, typer.Argument(metavar="MESSAGE", help="Message ID or UID, as shown by `mail list`.")
     ],
-    mailbox: Annotated[str, typer.Option("--mailbox", help="Where it has that UID.")] = INBOX,
+    mailbox: Annotated[
+        str, typer.Option("--mailbox", help="Mailbox that the UID refers to.")
+    ] = INBOX,
 ) -> None:
-    """Write a message to standard output. The bytes are those that were delivered.
+    """Write a message to standard output, exactly as delivered.
 
     Example: mailraft mail fetch alice M1v > message.eml
 
@@ -197,20 +203,24 @@ async def undelete(
             "--since",
             parser=time_ms,
             metavar="TIME",
-            help="Expunged then or later, for example 2026-11-24T12:00:00Z, or 2h for 2 hours ago.",
+            help="Restore messages expunged at or after this time, for example "
+            "2026-11-24T12:00:00Z, or 2h for 2 hours ago.",
         ),
     ],
     mailbox: Annotated[
         str,
-        typer.Option("--mailbox", help="Only from this one: its path, or its id if it is gone."),
+        typer.Option(
+            "--mailbox",
+            help="Restore only messages from this mailbox (path, or ID if it was deleted).",
+        ),
     ] = "",
     dry_run: DryRunOption = False,
 ) -> None:
-    """Bring expunged messages back to where they were.
+    """Restore expunged messages to their mailboxes.
 
-    They keep their ids and get new UIDs. Those of a deleted mailbox go to the INBOX. What was
-    expunged longer ago than the undelete window (seven days, unless set otherwise) can only
-    come from a backup. Exit status 4: nothing was found.
+    The messages keep their IDs and get new UIDs. Messages from a deleted mailbox go to the INBOX.
+    Once the undelete window (seven days by default) has passed, messages can be restored only from
+    a backup. Exits with status 4 if no message was found.
 
     Example: mailraft mail undelete alice --since 2026-11-24T12:00:00Z
     """
@@ -229,7 +239,10 @@ async def undelete(
 
 
 async def _recipient(it: Session, account: str, mailbox: str) -> Recipient:
-    """One that does not exist is told in the receipt."""
+    """Build the Recipient for a mailbox path.
+
+    An unknown account is left for the delivery receipt to report.
+    """
     if mailbox.upper() == INBOX:
         return Recipient(account)
     with contextlib.suppress(errors.AccountNotFoundError):
@@ -238,7 +251,7 @@ async def _recipient(it: Session, account: str, mailbox: str) -> Recipient:
 
 
 async def _mailbox_id(it: Session, account: str, mailbox: str) -> str:
-    """Also of one that was deleted: by its id."""
+    """Resolve a mailbox path or ID to an ID. The ID of a deleted mailbox is accepted too."""
     try:
         return (await it.client.find_mailbox(account, mailbox)).id
     except errors.MailboxNotFoundError:
@@ -256,12 +269,14 @@ def _read(file: Path) -> bytes:
                 raw = stream.read(UPLOAD_MAX_BYTES + 1)
     except OSError as error:
         raise SettingsError(f"cannot read {file}: {error.strerror}") from error
-    if len(raw) > UPLOAD_MAX_BYTES:  # the rest was not read, so its size is not known
+    if len(raw) > UPLOAD_MAX_BYTES:  # The rest was not read, so the actual size is unknown.
         raise errors.MessageTooLargeError(
             f"the message is larger than the limit of {UPLOAD_MAX_BYTES} bytes"
         )
     if not raw:
-        raise SettingsError("the message is empty", "give a file, or pipe a message in")
+        raise SettingsError(
+            "the message is empty", "specify a file, or pipe a message to standard input"
+        )
     return raw
 
 

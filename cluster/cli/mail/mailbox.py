@@ -1,4 +1,4 @@
-"""mailraft mailbox: the mailboxes of an account, by their paths."""
+"""The `mailraft mailbox` commands, which manage the mailboxes of an account by path."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ COMPLETE_S = 2.0
 
 
 def complete(ctx: typer.Context) -> list[str]:
-    """Paths of the account's mailboxes, for the shell. Without a cluster it offers none."""
+    """Return the account's mailbox paths for shell completion, or [] if the cluster is
+    unreachable.
+    """
     given = ctx.params
 
     async def ask() -> list[mailbox_pb2.Mailbox]:
@@ -40,27 +42,29 @@ def complete(ctx: typer.Context) -> list[str]:
 MailboxArgument = Annotated[
     str,
     typer.Argument(
-        metavar="MAILBOX", help="Its path, as Archive/2026, or its id.", autocompletion=complete
+        metavar="MAILBOX",
+        help="Mailbox path, such as Archive/2026, or mailbox ID.",
+        autocompletion=complete,
     ),
 ]
 NewPathArgument = Annotated[
-    str, typer.Argument(metavar="PATH", help="The new path. What is missing above it is made too.")
+    str, typer.Argument(metavar="PATH", help="The new path. Missing parent mailboxes are created.")
 ]
 
 
 def role_of(text: str) -> MailboxRole:
-    """As in JMAP: sent, trash."""
+    """Parse a JMAP mailbox role name, such as "sent" or "trash"."""
     role = MailboxRole.__members__.get(text.upper())
     if not role:
         known = ", ".join(each.name.lower() for each in MailboxRole if each)
-        raise typer.BadParameter(f"{text!r} is none of {known}")
+        raise typer.BadParameter(f"{text!r} is not one of {known}")
     return role
 
 
 @app.command("list")
 @client_command
 async def list_(it: Session, account: AccountArgument) -> None:
-    """List the mailboxes of an account, with what is in them.
+    """List the mailboxes of an account with their message counts.
 
     Example: mailraft mailbox list alice
     """
@@ -92,7 +96,12 @@ async def create(
     path: NewPathArgument,
     role: Annotated[
         MailboxRole | None,
-        typer.Option("--role", parser=role_of, metavar="ROLE", help="For example sent or trash."),
+        typer.Option(
+            "--role",
+            parser=role_of,
+            metavar="ROLE",
+            help="Mailbox role, for example sent or trash.",
+        ),
     ] = None,
     dry_run: DryRunOption = False,
 ) -> None:
@@ -121,7 +130,7 @@ async def rename(
     path: NewPathArgument,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Rename a mailbox, or move it below another one, with all that is below it.
+    """Rename a mailbox, or move it with its children to another parent.
 
     Example: mailraft mailbox rename alice Work Archive/Work
     """
@@ -129,7 +138,7 @@ async def rename(
     found = paths.find(mailboxes, mailbox)
     before = paths.paths(mailboxes)[found.id]
     if path.startswith(before + paths.SEPARATOR):
-        raise SettingsError(f"{before} cannot be below itself")
+        raise SettingsError(f"{before} cannot be moved below itself")
     parent_id, name = await _place(it, account, path, mailboxes, dry_run=dry_run)
     if not dry_run:
         after = await it.client.update_mailbox(account, found.id, name=name, parent_id=parent_id)
@@ -145,24 +154,25 @@ async def delete(
     account: AccountArgument,
     mailbox: MailboxArgument,
     recursive: Annotated[
-        bool, typer.Option("-r", "--recursive", help="Delete those below it, too.")
+        bool, typer.Option("-r", "--recursive", help="Also delete child mailboxes.")
     ] = False,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Delete a mailbox, and expunge its messages unless another mailbox has them.
+    """Delete a mailbox.
 
-    `mail undelete` brings them back into the INBOX for a while.
+    Its messages are expunged unless they are also in another mailbox. During the undelete window,
+    `mail undelete` can restore them to the INBOX.
 
     Example: mailraft mailbox delete alice Archive/2019
     """
     mailboxes = await it.client.list_mailboxes(account)
     known, doomed = paths.paths(mailboxes), [paths.find(mailboxes, mailbox)]
-    for above in doomed:  # grows meanwhile
+    for above in doomed:  # The list grows during the iteration, which collects all descendants.
         doomed += [each for each in mailboxes if each.parent_id == above.id]
     path = known[doomed[0].id]
     if len(doomed) > 1 and not recursive:
-        raise errors.MailboxHasChildrenError(f"{path} has mailboxes below it: add --recursive")
+        raise errors.MailboxHasChildrenError(f"{path} has child mailboxes: add --recursive")
     count = sum(each.total_messages for each in doomed)
     if count:
         it.confirm(f"Delete {path} of {account} with {count} messages?", yes=yes or dry_run)
@@ -183,10 +193,14 @@ async def _place(
     *,
     dry_run: bool,
 ) -> tuple[str, str]:
-    """The id of what is above a path, made if it is not there, and the last name of the path."""
+    """Create any missing parents of `path`, and return the parent's ID and the last path
+    component.
+    """
     above, _, name = path.strip(paths.SEPARATOR).rpartition(paths.SEPARATOR)
     if not name:
-        raise SettingsError(f"{path!r} is no path", "give one like Archive/2026")
+        raise SettingsError(
+            f"{path!r} is not a mailbox path", "specify a path such as Archive/2026"
+        )
     if not above:
         return "", name
     try:
@@ -213,6 +227,6 @@ def _described(mailbox: mailbox_pb2.Mailbox, path: str) -> dict[str, object]:
 
 
 def _role_name(mailbox: mailbox_pb2.Mailbox) -> str:
-    """Empty: none, or one that this version does not know."""
+    """Return the name of the mailbox's role, or "" if it has none or the role is unknown."""
     known = {int(each): each.name.lower() for each in MailboxRole if each}
     return known.get(mailbox.role, "")

@@ -1,12 +1,12 @@
-"""Which messages a command is about, in words: those of IMAP SEARCH and doveadm, ids and UIDs.
+"""Parses the message queries of the CLI: IMAP SEARCH and doveadm conditions, IDs and UIDs.
 
-All conditions have to hold; `or` and `not` stand before what they are about:
+A message must match all conditions. `or` and `not` are prefix operators:
 
     from bob since 2026-01-01 unseen
     mailbox Trash savedbefore 30d
     or from bob from carol not flagged
-    M1v M20                             ids
-    17 20:25                            UIDs of the mailbox that is named, else of the INBOX
+    M1v M20                             message IDs
+    17 20:25                            UIDs in the given mailbox, or else in the INBOX
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from mailraft.cluster.errors import SettingsError
 from mailraft.v1 import search_pb2
 from mailraft.v1.search_pb2 import FilterList, HeaderMatch, MessageFilter, TextMatch, TimeRange
 
-# As JMAP has the flags of IMAP (RFC 8621 section 4.1.1). The flag Deleted is one of the mailbox.
+# The JMAP keywords for IMAP flags (RFC 8621 section 4.1.1). Deleted is absent because it is stored
+# per mailbox.
 FLAGS = {
     "seen": "$seen",
     "read": "$seen",
@@ -45,7 +46,7 @@ _TEXTS = {
     "body": search_pb2.TEXT_FIELD_BODY,
     "text": search_pb2.TEXT_FIELD_WHOLE,
 }
-# Of what the time is, and whether it begins, ends or is that day.
+# For each date condition: the timestamp that it tests, and the comparison.
 _TIMES = {
     f"{prefix}{when}": (kind, when)
     for prefix, kind in (("", "received"), ("sent", "sent"), ("saved", "saved"))
@@ -64,16 +65,20 @@ _UID_MAX = 2**32 - 1
 
 @dataclass(slots=True)
 class Query:
-    """mailbox: as it was named; empty: all, or for UIDs the INBOX. uids: inclusive pairs."""
+    """A parsed message query.
+
+    `mailbox` is the path or ID as the user typed it. If it is empty, a search covers all mailboxes
+    and UIDs refer to the INBOX. `uids` holds inclusive ranges.
+    """
 
     mailbox: str = ""
     ids: list[str] = field(default_factory=list)
     uids: list[tuple[int, int]] = field(default_factory=list)
     conditions: list[MessageFilter] = field(default_factory=list)
-    everything: bool = False  # was asked for by `all`
+    everything: bool = False  # The query contains the word `all`.
 
     def filter(self, mailbox_id: Callable[[str], str]) -> MessageFilter | None:
-        """All conditions as one, with ids in place of the mailboxes' names."""
+        """Combine all conditions into one filter, replacing mailbox names with their IDs."""
         if not self.conditions:
             return None
         whole = MessageFilter(all_of=FilterList(filters=self.conditions))
@@ -82,31 +87,40 @@ class Query:
 
 
 def keyword(text: str) -> str:
-    r"""As it is stored: \Seen, seen and $seen are one. DELETED is no keyword: places have it."""
+    r"""Return the stored form of a flag or keyword: \Seen, seen and $seen all become $seen.
+
+    The Deleted flag is not a keyword, because it is stored per mailbox; it is returned as DELETED.
+    """
     word = text.lower()
     flag = word.removeprefix("\\").removeprefix("$")
     return flag if flag == DELETED else FLAGS.get(flag, word)
 
 
 def parse(words: Sequence[str]) -> Query:
-    """Raises SettingsError for what cannot be understood."""
+    """Parse the words of a message query. Raises SettingsError if the query is invalid."""
     reader = _Reader(list(reversed(words)))
     query = Query()
     while reader.left:
         reader.add_to(query)
     if (query.ids or query.uids) and (query.conditions or query.everything):
-        raise SettingsError("name messages, or search for them: not both at once")
+        raise SettingsError("message IDs or UIDs cannot be combined with search conditions")
     return query
 
 
 class _Reader:
-    """left: the words that are still to be read, the next one last."""
+    """A recursive descent parser for queries.
+
+    `remaining` holds the unread words in reverse order.
+    """
 
     def __init__(self, left: list[str]) -> None:
         self.left = left
 
     def add_to(self, query: Query) -> None:
-        """One condition more. What stands for itself here would be lost below `not` and `or`."""
+        """Parse one top-level term into `query`.
+
+        IDs and UIDs are valid only at this level, not inside `not` or `or`.
+        """
         word = self._word()
         if word == "all":
             query.everything = True
@@ -122,11 +136,11 @@ class _Reader:
             query.conditions.append(self._condition(word))
 
     def _word(self) -> str:
-        """The next one that says what is meant, not what it is to be."""
+        """Consume and return the next word in operator position, as opposed to an operand."""
         word = self.left.pop()
         if word.lower() in _WORDS:
             return word.lower()
-        if (word[:1] == "(" and word != "(") or " " in word:  # in quotes for the shell
+        if (word[:1] == "(" and word != "(") or " " in word:  # The user quoted several words.
             self.left += reversed(_split(word))
             return self._word() if self.left else word
         name, colon, value = word.partition(":")
@@ -137,12 +151,12 @@ class _Reader:
 
     def _value(self, of: str) -> str:
         if not self.left:
-            raise SettingsError(f"`{of}` is the last word, and needs another one")
+            raise SettingsError(f"`{of}` needs an argument")
         return self.left.pop()
 
     def _next(self, of: str) -> MessageFilter:
         if not self.left:
-            raise SettingsError(f"`{of}` stands before its conditions, and one is missing")
+            raise SettingsError(f"`{of}` must be followed by its conditions, but one is missing")
         return self._condition(self._word())
 
     def _condition(self, word: str) -> MessageFilter:
@@ -162,11 +176,11 @@ class _Reader:
         if word in _ALONE:
             return _alone(word)
         if word == "uid" or _UIDS.fullmatch(word) or _ID.fullmatch(word):
-            raise SettingsError("ids and UIDs cannot stand behind `not` or `or`, or in ( )")
+            raise SettingsError("IDs and UIDs cannot be used after `not` or `or`, or inside ( )")
         if word not in _WORDS:
             near = difflib.get_close_matches(word, _WORDS, 1)
             hint = f"did you mean `{near[0]}`?" if near else "see: mailraft mail search --help"
-            raise SettingsError(f"{word!r} is no condition of a search", hint)
+            raise SettingsError(f"{word!r} is not a search condition", hint)
         if word == "header":
             name = self._value(word)
             return MessageFilter(header=HeaderMatch(name=name, value=self._value(word)))
@@ -174,14 +188,14 @@ class _Reader:
 
 
 def _split(text: str) -> list[str]:
-    """As a shell does, and ( and ) are words."""
+    """Split text into words as a shell does, treating each parenthesis as a word."""
     reader = shlex.shlex(text, posix=True, punctuation_chars="()")
     reader.whitespace_split, reader.commenters = True, ""
     try:
         words = list(reader)
     except ValueError as error:
-        raise SettingsError(f"cannot read {text!r}: {error}") from None
-    # Brackets side by side come as one word.
+        raise SettingsError(f"cannot parse {text!r}: {error}") from None
+    # shlex returns adjacent parentheses as one token.
     return [part for word in words for part in (word if word.strip("()") == "" else [word])]
 
 
@@ -228,9 +242,9 @@ def _with_value(word: str, value: str) -> MessageFilter:
 
 
 def _uids(text: str) -> list[tuple[int, int]]:
-    """17, 20:25 or 30:*, several with commas."""
+    """Parse a comma-separated UID set, such as 17,20:25,30:*, into inclusive ranges."""
     if not _UIDS.fullmatch(text):
-        raise SettingsError(f"{text!r} is no UID", "give 17, 20:25 or 30:*")
+        raise SettingsError(f"{text!r} is not a UID or UID range", "examples: 17, 20:25, 30:*")
     pairs = []
     for part in text.split(","):
         first, colon, last = part.partition(":")

@@ -19,13 +19,14 @@ DomainsOption = Annotated[
     typer.Option(
         "--domain",
         metavar="DOMAIN",
-        help="A further domain in which the alias target user@DOMAIN is the account user.",
+        help="An additional domain in which the alias target user@DOMAIN refers to the account "
+        "user.",
     ),
 ]
 
 
 async def load(it: Session, domains: Iterable[str] = ()) -> AliasReferences:
-    """Read all targets. A certificate that is limited to some accounts may not list them."""
+    """Read all alias targets, or warn if the certificate is not permitted to list aliases."""
     from mailraft.cluster.ops.alias_references import AliasReferences
 
     try:
@@ -39,7 +40,10 @@ async def load(it: Session, domains: Iterable[str] = ()) -> AliasReferences:
 
 
 async def load_for_warnings(it: Session) -> AliasReferences:
-    """Read all targets if possible. A warning must not make a command depend on every shard."""
+    """Read all alias targets if possible.
+
+    Errors are only printed, because a warning must not make a command depend on every shard.
+    """
     from mailraft.cluster.ops.alias_references import AliasReferences
 
     try:

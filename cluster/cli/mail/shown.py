@@ -1,4 +1,4 @@
-"""How commands show messages: JSON for programs, rows of a table for people."""
+"""Formats messages for CLI output, as JSON and as table rows."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HEADERS = ("UID", "MESSAGE", "BYTES", "RECEIVED", "FLAGS", "FROM", "SUBJECT")
 
 
 def described(message: message_pb2.Message, mailbox_id: str = "") -> dict[str, object]:
-    """mailbox_id: whose UID is meant. Otherwise that of the first it is in."""
+    """Return a message as JSON. The UID is that in `mailbox_id`, or else in its first mailbox."""
     envelope = message.derived.envelope
     return {
         "id": message.id,
@@ -30,7 +30,7 @@ def described(message: message_pb2.Message, mailbox_id: str = "") -> dict[str, o
 
 
 def row(message: message_pb2.Message, mailbox_id: str = "") -> Sequence[object]:
-    """As HEADERS has it."""
+    """Return a message as a table row with the columns of HEADERS."""
     envelope = message.derived.envelope
     received = dt.datetime.fromtimestamp(message.internal_time_ms / 1000, dt.UTC)
     sender = address(envelope.from_addrs[0]) if envelope.from_addrs else ""
@@ -46,7 +46,7 @@ def row(message: message_pb2.Message, mailbox_id: str = "") -> Sequence[object]:
 
 
 def flags(message: message_pb2.Message, mailbox_id: str = "") -> str:
-    """As `mail flag` takes them: seen,flagged."""
+    """Format a message's flags as `mail flag` accepts them, for example "seen,flagged"."""
     words = [each[1:] if each in FLAGS.values() else each for each in message.keywords]
     if any(each.deleted for each in message.memberships if mailbox_id in ("", each.mailbox_id)):
         words.append("deleted")
@@ -54,7 +54,10 @@ def flags(message: message_pb2.Message, mailbox_id: str = "") -> str:
 
 
 def mailboxes(message: message_pb2.Message, paths: Mapping[str, str]) -> list[str]:
-    """Paths of those that it is in. One that was made a moment ago has no path yet."""
+    """Return the paths of the mailboxes that contain the message.
+
+    A mailbox that is too new to be in `paths` is represented by its ID.
+    """
     return [paths.get(each.mailbox_id, each.mailbox_id) for each in message.memberships]
 
 

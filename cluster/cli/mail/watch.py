@@ -1,4 +1,4 @@
-"""mailraft mail watch: tells what happens to the mail of accounts, as it happens."""
+"""The `mailraft mail watch` command, which prints changes to messages as they happen."""
 
 from __future__ import annotations
 
@@ -22,14 +22,20 @@ from mailraft.wire.limits import PAGE_SIZE_MAX
 @client_command
 async def watch(
     it: Session,
-    accounts: Annotated[list[str], typer.Argument(metavar="ACCOUNT", help="Their ids.")],
+    accounts: Annotated[
+        list[str], typer.Argument(metavar="ACCOUNT", help="IDs of the accounts to watch.")
+    ],
     count: Annotated[
-        int, typer.Option("-n", "--count", min=0, help="Leave after so many changes; 0: never.")
+        int,
+        typer.Option(
+            "-n", "--count", min=0, help="Exit after this many changes; 0 means no limit."
+        ),
     ] = 0,
 ) -> None:
-    """Tell what happens to messages, a line each, from now on. Ctrl-C leaves.
+    """Print changes to messages as they happen.
 
-    They are created, updated (flags, or moved), or destroyed. With -o json each line is a document.
+    Each line reports a message that was created, updated (flags changed or moved) or destroyed.
+    With -o json, each line is a JSON document. Stop with Ctrl-C.
 
     Example: mailraft mail watch alice bob
 
@@ -58,8 +64,9 @@ async def watch(
 async def _changes(
     client: AsyncClient, accounts: list[str]
 ) -> AsyncGenerator[tuple[str, str, message_pb2.Message, list[str]], None]:
-    """Account, what became of a message, the message, and the mailboxes it is in. Of one that is
-    destroyed there is an id alone.
+    """Yield the account, kind of change, message and mailbox paths for each message change.
+
+    For a destroyed message, only the ID is set.
     """
     states: dict[str, str] = {}
     async with aclosing(client.watch(accounts, types=[ObjectType.MESSAGE])) as events:
@@ -67,7 +74,7 @@ async def _changes(
             account = event.account_id
             if event.HasField("end"):
                 raise errors.by_reason(event.end.reason, f"{account}: {event.end.message}")
-            if account not in states:  # the first event says where it begins
+            if account not in states:  # The first event carries the initial state.
                 states[account] = event.change.state
                 continue
             known = paths.paths(await client.list_mailboxes(account))
@@ -88,7 +95,7 @@ async def _changes(
 async def _messages(
     client: AsyncClient, account: str, ids: Sequence[str]
 ) -> AsyncGenerator[message_pb2.Message, None]:
-    """Those that are still there: of the others the next change tells."""
+    """Yield those of the messages that still exist. A later change reports the destroyed ones."""
     page_token = ""
     while ids:
         page = await client.get_messages(

@@ -1,1 +1,1 @@
-"""Commands that only look."""
+"""The read-only CLI commands for monitoring and diagnosis."""
