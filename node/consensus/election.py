@@ -235,8 +235,7 @@ class Election:
         # pysyncobj counts answers, so one voter that answers twice would count twice. It hears of
         # them when they are of a majority of the voters.
         if raft.is_majority(self._votes | {raft.replica}):
-            raft.votes_count = len(raft.other_nodes) + 1
-            raft.receive(sender, {"type": "response_vote", "term": term})
+            raft.win_election(sender)
 
     # ---- terms and leaders ----------------------------------------------------------------------
 
@@ -275,6 +274,6 @@ class Election:
             self.answer_lower_term(leader)
         if raft.term != term or raft.role == LEADER:
             return False
-        raft.role, raft.leader_node = FOLLOWER, Node(leader)
+        raft.follow(leader)
         self.heard_leader()
         return True

@@ -157,12 +157,12 @@ class Group:
                 if up:
                     self._connect(node)
                 else:
-                    self.raft.connected_nodes.discard(node)
+                    self.raft.mark_disconnected(node)
         if not up and node_of(self.raft.leader) == peer:
             self.election.on_leader_lost()
 
     def _connect(self, node: Node) -> None:
-        self.raft.connected_nodes.add(node)
+        self.raft.mark_connected(node)
         self.followers.ask_again(node)
 
     # ---- messages -------------------------------------------------------------------------------
@@ -300,8 +300,7 @@ class Group:
 
     def take_envelopes(self) -> list[tuple[raft_pb2.Envelope, int]]:
         """Envelopes to send, each with the write sequence that has to be on disk first."""
-        taken, self.raft.envelopes = self.raft.envelopes, []
-        return [(envelope, self._rests_on(envelope)) for envelope in taken]
+        return [(envelope, self._rests_on(envelope)) for envelope in self.raft.take_envelopes()]
 
     def _rests_on(self, envelope: raft_pb2.Envelope) -> int:
         """Nothing is promised before it is durable. Entries may leave at once: the leader's own

@@ -14,7 +14,7 @@ from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import Configuration, EntryKind
 from mailraft.node.consensus.journal import Draft
 from mailraft.node.consensus.messages import ChangeConfiguration
-from mailraft.node.consensus.raft import FOLLOWER, LEADER, Node, Raft
+from mailraft.node.consensus.raft import LEADER, Node, Raft
 from mailraft.node.consensus.replication import Followers
 
 CONFIGURATION_FORMAT = 1
@@ -96,7 +96,7 @@ class Membership:
                 if node not in before:
                     self._followers.add(node)
         else:
-            raft.role = FOLLOWER  # votes of other members do not count
+            raft.abandon_candidacy()  # votes of other members do not count
         self.changed = raft.want_append = True
 
     def leave_if_removed(self) -> None:

@@ -224,6 +224,30 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self.voters = tuple(sorted(self.other_nodes))
         self.peers = tuple(sorted(self.other_nodes | learners))
 
+    def mark_connected(self, node: Node) -> None:
+        """Record that messages can be sent to a peer."""
+        self.connected_nodes.add(node)
+
+    def mark_disconnected(self, node: Node) -> None:
+        """Record that messages cannot be sent to a peer."""
+        self.connected_nodes.discard(node)
+
+    def reset_indexes(self, node: Node) -> None:
+        """Set a follower's next index and match index to their initial values (Raft figure 2)."""
+        self.next_index[node] = self.journal.last_index + 1
+        self.match_index[node] = 0
+
+    def track_follower(self, node: Node) -> None:
+        """Start tracking a follower whose log is still unknown to this leader."""
+        self.reset_indexes(node)
+        self.last_response[node] = surroundings.now
+
+    def untrack_follower(self, node: Node) -> None:
+        """Stop tracking a follower that has left the configuration."""
+        self.mark_disconnected(node)
+        for by_node in (self.next_index, self.match_index, self.last_response):
+            by_node.pop(node, None)
+
     def is_majority(self, replicas: Set[ReplicaId]) -> bool:
         """Whether these are more than half of the voters (others among them do not count)."""
         voters = self.configuration.voters
@@ -243,6 +267,19 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def follow_nobody(self) -> None:
         """Step down, without word of a new leader."""
         self.role, self.leader_node = FOLLOWER, None
+
+    def follow(self, leader: ReplicaId) -> None:
+        """Become a follower of `leader` in the current term."""
+        self.role, self.leader_node = FOLLOWER, Node(leader)
+
+    def abandon_candidacy(self) -> None:
+        """Become a follower without changing which replica is known as the leader."""
+        self.role = FOLLOWER
+
+    def win_election(self, last_voter: Node) -> None:
+        """Make this candidate the leader, once the caller has counted a majority of the votes."""
+        self.votes_count = len(self.other_nodes) + 1
+        self.receive(last_voter, {"type": "response_vote", "term": self.term})
 
     def election_timeout_s(self) -> float:
         """A random one, as Raft section 5.2 wants it."""
@@ -264,6 +301,11 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         )
         self.envelopes.append(envelope)
         return envelope
+
+    def take_envelopes(self) -> list[raft_pb2.Envelope]:
+        """Return the queued envelopes and clear the queue."""
+        taken, self.envelopes = self.envelopes, []
+        return taken
 
     def receive(self, sender: Node, message: dict[str, Any]) -> None:
         """Hand pysyncobj a message, in its own format."""
@@ -325,6 +367,13 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._applyCommand(draft, became)
         self._checkCommandsToApply()
         return self.journal.last_index
+
+    def skip_applied(self, index: int) -> None:
+        """Record that an installed snapshot contains every entry up to `index`."""
+        self.handed_index = index
+        # The snapshot does not reveal whether these proposals were committed or replaced.
+        for covered in [each for each in self.awaited_commits if each <= index]:
+            del self.awaited_commits[covered]
 
     def tick(self) -> None:
         """Let pysyncobj look at the time: elections, commit, stepping down, entries to apply."""

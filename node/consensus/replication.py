@@ -155,24 +155,18 @@ class Followers:
 
     def add(self, node: Node) -> None:
         """It gets entries from now on; an append finds out what it holds."""
-        raft = self._raft
-        raft.next_index[node] = raft.journal.last_index + 1
-        raft.match_index[node] = 0
-        raft.last_response[node] = surroundings.now
+        self._raft.track_follower(node)
 
     def remove(self, node: Node) -> None:
         """It is no member any more."""
-        raft = self._raft
-        raft.connected_nodes.discard(node)
-        for known in (raft.next_index, raft.match_index, raft.last_response, self._progress):
-            known.pop(node, None)
+        self._raft.untrack_follower(node)
+        self._progress.pop(node, None)
 
     def forget_acknowledged(self, node: Node) -> None:
         """It has begun anew, with nothing."""
         raft = self._raft
         raft.uncounted.add(node)
-        raft.match_index[node] = 0
-        raft.next_index[node] = raft.journal.last_index + 1
+        raft.reset_indexes(node)
         self.ask_again(node)
 
     def ask_again(self, node: Node) -> None:

@@ -90,9 +90,7 @@ class Snapshots:
             installed = raft.journal.term(base.index) != base.term
         if installed:
             raft.journal.install(arrived.generation, base, arrived.digest)
-            raft.handed_index = base.index
-            for index in [index for index in raft.awaited_commits if index <= base.index]:
-                del raft.awaited_commits[index]  # nobody can say any more what became of them
+            raft.skip_applied(base.index)
         if raft.role != LEADER:
             self._appends.accept(Node(arrived.sender), base.index)
         return installed

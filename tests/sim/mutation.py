@@ -93,7 +93,8 @@ MUTANTS = (
         """election
         - if raft.is_majority(self._votes | {raft.replica}):
         + if True:
-        - raft.votes_count = len(raft.other_nodes) + 1
+        raft
+        - self.votes_count = len(self.other_nodes) + 1
         + pass""",
     ),
     Mutant(
