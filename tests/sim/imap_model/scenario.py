@@ -8,10 +8,20 @@ import re
 from collections.abc import Sequence
 
 from tests.sim.imap_model.client import Client, expand, flags_in, number_after
-from tests.sim.imap_model.model import DELETED, Flags, Mailbox, Membership, Message, Report, stored
+from tests.sim.imap_model.model import (
+    DELETED,
+    FaultError,
+    Flags,
+    Mailbox,
+    Membership,
+    Message,
+    Report,
+    stored,
+)
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole
 from mailraft.cluster.ops.rename import Renaming
+from mailraft.v1 import mailbox_pb2
 from mailraft.v1.common_pb2 import UidSet
 
 MAILBOXES = ("INBOX", "Work", "Lists")
@@ -102,8 +112,11 @@ class Scenario:
         if not client.mailbox:
             await self._select(client)
         elif client.idling or client.push == "NOTIFY":
-            while self._differences(client):
-                await client.receive()  # This times out if the server does not push a change.
+            while differences := self._differences(client):
+                try:
+                    await client.receive()
+                except TimeoutError:
+                    raise FaultError(f"{client.name} got no update: {differences}") from None
             if client.idling:
                 await client.stop_idle()
         return client
@@ -194,8 +207,7 @@ class Scenario:
         if self._mailboxes[name].holds(source.messages[uid].message):
             return
         self.log.append(f"UID {uid} of {client.mailbox} is linked into {name}")
-        found = await self._mail.list_mailboxes(self._account, consistency=Consistency.LINEARIZABLE)
-        by_name = {"INBOX" if int(it.role) == MailboxRole.INBOX else it.name: it for it in found}
+        by_name = await self._list_mailboxes()
         origin = by_name[client.mailbox]
         uid_set = UidSet(mailbox_id=origin.id, uid_validity=origin.uid_validity, ranges=[uid, uid])
         await self._mail.copy_messages(self._account, uid_set, by_name[name].id)
@@ -403,18 +415,52 @@ class Scenario:
         ).run()
         self._account, self._other_name = self._other_name, self._account
         await self._expect_all_closed()
+        await self._adopt_new_uids()
+
+    async def _adopt_new_uids(self) -> None:
+        """Check that a rename kept every message, and give the model the newly assigned UIDs.
+
+        A message that is linked into two mailboxes can have the same subject and flags as an
+        independent copy. Messages are therefore paired by all of their memberships.
+        """
+        memberships: dict[Message, dict[str, Membership]] = {}
         for name, mailbox in self._mailboxes.items():
-            # A rename may assign new UIDs, but it keeps each message with its flags.
-            found = await self._read_mailbox(self._ports[0], name)
-            remaining: dict[tuple[str, Flags | None], list[Membership]] = {}
-            for each in mailbox.messages.values():
-                remaining.setdefault((each.message.subject, each.flags), []).append(each)
-            self._report.equal(len(found), len(mailbox.messages), f"the size of {name}")
+            for membership in mailbox.messages.values():
+                memberships.setdefault(membership.message, {})[name] = membership
             mailbox.messages = {}
-            for uid, content in found.items():
-                self._report.check(remaining.get(content), f"{content} is new in {name}")
-                mailbox.messages[uid] = remaining[content].pop(0)
+        unpaired: dict[frozenset[object], list[dict[str, Membership]]] = {}
+        for by_name in memberships.values():
+            signature = frozenset(
+                (name, (it.message.subject, it.flags)) for name, it in by_name.items()
+            )
+            unpaired.setdefault(signature, []).append(by_name)
+        contents = {name: await self._read_mailbox(self._ports[0], name) for name in MAILBOXES}
+        for uids in await self._read_uids_by_message():
+            signature = frozenset((name, contents[name].pop(uid)) for name, uid in uids.items())
+            self._report.check(unpaired.get(signature), f"the rename created {set(signature)}")
+            for name, membership in unpaired[signature].pop().items():
+                self._mailboxes[name].messages[uids[name]] = membership
+        self._report.equal([it for it in unpaired if unpaired[it]], [], "lost in the rename")
+        for name, mailbox in self._mailboxes.items():
+            self._report.equal(contents[name], {}, f"messages of {name} that only IMAP shows")
+            mailbox.messages = dict(sorted(mailbox.messages.items()))
             mailbox.uid_next = await self._uid_next(name)
+
+    async def _list_mailboxes(self) -> dict[str, mailbox_pb2.Mailbox]:
+        """Return the mailboxes of the account by IMAP name."""
+        found = await self._mail.list_mailboxes(self._account, consistency=Consistency.LINEARIZABLE)
+        return {"INBOX" if int(it.role) == MailboxRole.INBOX else it.name: it for it in found}
+
+    async def _read_uids_by_message(self) -> list[dict[str, int]]:
+        """Return, for each message, its UID in every mailbox that contains it."""
+        names = {mailbox.id: name for name, mailbox in (await self._list_mailboxes()).items()}
+        uids_by_id = {
+            message.id: {names[it.mailbox_id]: it.uid for it in message.memberships}
+            for mailbox_id, name in names.items()
+            if name in MAILBOXES
+            async for message in self._mail.iter_messages(self._account, mailbox_id)
+        }
+        return list(uids_by_id.values())
 
     async def _uid_next(self, name: str) -> int:
         client = self._clients[0]
