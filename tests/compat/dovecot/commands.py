@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
@@ -28,6 +29,8 @@ _FLAG_KEYS = ("SEEN", "ANSWERED", "FLAGGED", "DELETED", "DRAFT")
 _DATE_KEYS = tuple(
     prefix + key for prefix in ("", 'HEADER Date "" SENT') for key in ("BEFORE", "ON", "SINCE")
 )
+_FLAG_KEY = re.compile("|".join(_FLAG_KEYS))
+_RANGE_KEY = re.compile(r"\b(?:SMALLER|LARGER|(?:SENT)?(?:BEFORE|SINCE))\b")
 _ADDRESS_TEXTS = ("ann", "BOB@", "example.org", "Miller", "carol", "Dörte", "+tag")
 _SORT_KEYS = ("ARRIVAL", "CC", "DATE", "FROM", "SIZE", "SUBJECT", "TO", "DISPLAYFROM", "DISPLAYTO")
 
@@ -45,6 +48,19 @@ class State:
 def literal(text: str) -> str:
     """Return the text as a non-synchronizing literal."""
     return f"{{{len(text.encode())}+}}\r\n{text}"
+
+
+def is_merged_wrongly(key: str) -> bool:
+    """Return whether Dovecot 2.3 may change the meaning of a search key when it simplifies it.
+
+    Dovecot merges two size or date keys of the same name without regard to a negation, so that
+    NOT (SMALLER 9 SMALLER 5) becomes NOT SMALLER 9. It also merges negated flag keys, and then
+    skips the seen or deleted messages, so that OR UNSEEN UNFLAGGED misses unflagged messages.
+    """
+    ranges, flags = _RANGE_KEY.findall(key), set(_FLAG_KEY.findall(key))
+    if "NOT " in key and len(ranges) > len(set(ranges)):
+        return True
+    return ("NOT " in key or "OR " in key) and len(flags) > 1 and bool(flags & {"SEEN", "DELETED"})
 
 
 class Generator:
@@ -131,7 +147,13 @@ class Generator:
         action = f"{self._one('+', '+', '-', '')}FLAGS{self._one('', '', '.SILENT')}"
         return f"{self._on_messages('STORE')} {action} {self._flags()}"
 
-    def _key(self, depth: int = 0) -> str:
+    def _key(self) -> str:
+        """Return a search key that Dovecot evaluates correctly."""
+        while is_merged_wrongly(key := self._any_key(depth=0)):
+            pass
+        return key
+
+    def _any_key(self, depth: int) -> str:
         word = self._one(*messages.WORDS)
         word = self._one(word, word.upper(), word[1:4])
         keys: list[Callable[[], str]] = [
@@ -147,9 +169,9 @@ class Generator:
         ]
         if depth < 2:
             keys += [
-                lambda: f"NOT {self._key(depth + 1)}",
-                lambda: f"OR {self._key(depth + 1)} {self._key(depth + 1)}",
-                lambda: f"({self._key(depth + 1)} {self._key(depth + 1)})",
+                lambda: f"NOT {self._any_key(depth + 1)}",
+                lambda: f"OR {self._any_key(depth + 1)} {self._any_key(depth + 1)}",
+                lambda: f"({self._any_key(depth + 1)} {self._any_key(depth + 1)})",
             ]
         return self._rng.choice(keys)()
 

@@ -80,7 +80,24 @@ def _parts(body: list[Any]) -> list[Any]:
     return list(takewhile(lambda each: isinstance(each, list), body)) or [body]
 
 
+def _is_outer_superior(mismatch: Mismatch) -> bool:
+    """Return whether Dovecot omits an unsubscribed superior of a name that has CHILDINFO."""
+    if "RECURSIVEMATCH" not in mismatch.command or mismatch.key[0] != "LIST":
+        return False
+    if mismatch.dovecot != ABSENT or "\\Subscribed" in mismatch.mailraft:
+        return False
+    return "CHILDINFO" in mismatch.mailraft and any(
+        key[0] == "LIST" and key[1].startswith(f"{mismatch.key[1]}/") and "CHILDINFO" in attributes
+        for key, attributes in mismatch.dovecot_facts.items()
+    )
+
+
 INTENDED = (
+    Difference(
+        "RECURSIVEMATCH lists every matching superior of a subscribed name that does not match",
+        "RFC 5258 section 3.3 requires it. Dovecot lists only the nearest matching superior.",
+        _is_outer_superior,
+    ),
     Difference(
         "A partial fetch of header fields may begin with the final LF",
         "Dovecot returns CR for that byte, although its complete section ends with LF.",
