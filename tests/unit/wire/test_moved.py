@@ -1,8 +1,28 @@
+"""Tests that the import names of earlier releases keep working."""
+
 import importlib
+import importlib.util
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+
+from mailraft.wire.moved_modules import MOVED_MODULES
+
+ROOT = Path(__file__).parents[3]
+# Each line of these files names a module of a release, followed by the `__all__` of a package.
+RELEASES = sorted((ROOT / "tests" / "data" / "offered" / "modules").glob("*.txt"))
+# These modules of 0.3.0 have no successor in the installed package. The demo is now in
+# examples/demo, and the fault injection for Raft is part of the tests.
+NOT_INSTALLED = {
+    "mailraft.cluster.demo",
+    "mailraft.cluster.demo_delivery",
+    "mailraft.cluster.demo_readback",
+    "mailraft.cluster.demo_replica",
+    "mailraft.cluster.narrator",
+    "mailraft.node.consensus.mutants",
+}
 
 MOVED = {
     "mailraft.cluster.operator": "mailraft.cluster.ops.operator",
@@ -39,3 +59,32 @@ def test_a_name_that_never_was():
     """No name is made up."""
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("mailraft.wire.never")
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
+def test_released_modules_and_exports_still_exist(release):
+    """Every module name of a release can be imported, and packages keep their exports."""
+    missing = []
+    for line in release.read_text("utf-8").splitlines():
+        name, exports = line.split(":")
+        if name in NOT_INSTALLED:
+            continue
+        # Importing __main__ would run the command line.
+        load = importlib.util.find_spec if name.endswith("__main__") else importlib.import_module
+        try:
+            module = load(name)
+        except ImportError:
+            module = None
+        if module is None:
+            missing.append(name)
+        else:
+            missing += [f"{name}.{key}" for key in exports.split() if not hasattr(module, key)]
+    assert not missing, "\n".join(missing)
+
+
+def test_no_old_name_hides_an_existing_module():
+    """An alias takes precedence over a file, so no source file may have the name of an alias."""
+    paths = [ROOT / name.replace(".", "/") for name in MOVED_MODULES]
+    files = [file for path in paths for file in (path.with_suffix(".py"), path / "__init__.py")]
+    assert RELEASES
+    assert [file for file in files if file.exists()] == []
