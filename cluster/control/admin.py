@@ -18,7 +18,7 @@ from mailraft.cluster.control.topology.zones import Node, PlacementError, Topolo
 from mailraft.cluster.control.upgrades import enabled, level_to_enable
 from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import node_of
-from mailraft.node.services.base import Call, Service, service
+from mailraft.node.services.base import Call, Service, bind_service
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 from mailraft.wire import errors
 
@@ -32,21 +32,7 @@ class Admin:
         self._meta, self._controller, self._jobs = meta, controller, jobs
 
     def service(self) -> Service:
-        return service(
-            admin_pb2.DESCRIPTOR.services_by_name["AdminService"],
-            self.GetClusterStatus,
-            self.AddNode,
-            self.DrainNode,
-            self.UndrainNode,
-            self.DecommissionNode,
-            self.RemoveNode,
-            self.TransferLeadership,
-            self.MoveShard,
-            self.Rebalance,
-            self.GetSettings,
-            self.UpdateSettings,
-            self.FinalizeUpgrade,
-        )
+        return bind_service("AdminService", self)
 
     async def GetClusterStatus(
         self, request: admin_pb2.GetClusterStatusRequest, call: Call

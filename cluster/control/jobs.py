@@ -10,7 +10,7 @@ from mailraft.cluster.control.meta import state
 from mailraft.cluster.control.metagroup import MetaGroup, fingerprint
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.services import validate
-from mailraft.node.services.base import Call, Service, service
+from mailraft.node.services.base import Call, Service, bind_service
 from mailraft.v1 import job_pb2
 from mailraft.wire import errors, tokens
 
@@ -24,14 +24,7 @@ class Jobs:
         self._meta, self._controller, self._now_s = meta, controller, now_s
 
     def service(self) -> Service:
-        return service(
-            job_pb2.DESCRIPTOR.services_by_name["JobService"],
-            self.StartJob,
-            self.GetJob,
-            self.ListJobs,
-            self.CancelJob,
-            self.WatchJob,
-        )
+        return bind_service("JobService", self)
 
     async def StartJob(
         self, request: job_pb2.StartJobRequest, call: Call

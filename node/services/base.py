@@ -10,11 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from operator import methodcaller
-from typing import Any, Final, NamedTuple, Protocol, cast
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
 
 import grpc
 from google.protobuf import message_factory
@@ -30,7 +29,7 @@ from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert
 from mailraft.node.services.turns import Step
 from mailraft.v1 import cluster_pb2, common_pb2
-from mailraft.wire import errors, limits, metadata
+from mailraft.wire import errors, limits, metadata, method_policies
 from mailraft.wire.deadlines import passed_on
 from mailraft.wire.server import access, observed
 from mailraft.wire.server.incoming import drain
@@ -146,11 +145,22 @@ class Service(NamedTuple):
     handlers: Mapping[str, Handler]
 
 
-def service(descriptor: ServiceDescriptor, *handlers: Handler) -> Service:
-    """A service whose handlers are called as its methods are. Fails if one is missing."""
-    found = {handler.__name__: handler for handler in handlers}
-    assert found.keys() == set(descriptor.methods_by_name), f"{descriptor.full_name}: {set(found)}"
-    return Service(descriptor, found)
+def bind_service(name: str, *providers: object) -> Service:
+    """Find the handler of every RPC of the mailraft.v1 service with the given short name.
+
+    A provider is a module or an object. The handler of an RPC is the provider's attribute that has
+    the name of the RPC. Raises LookupError unless every RPC has exactly one handler.
+    """
+    descriptor = method_policies.load_services(method_policies.PUBLIC_PACKAGE)[name]
+    handlers = {}
+    for method in descriptor.methods:
+        matches = {getattr(each, method.name) for each in providers if hasattr(each, method.name)}
+        if len(matches) != 1:
+            raise LookupError(
+                f"the RPC {method.full_name} needs exactly one handler, but has {len(matches)}"
+            )
+        handlers[method.name] = matches.pop()
+    return Service(descriptor, handlers)
 
 
 def answer_to(error: Exception, method: MethodDescriptor) -> Message:
@@ -192,21 +202,25 @@ def _method_handler(
         case False, False:
 
             async def unary(request: Message, context: Context) -> Message | Ready:
-                call = _call(request, context, node)
                 try:
-                    response: Message | Ready = await handler(request, call)
-                except Exception as error:  # noqa: BLE001 - to_error logs what is a bug
-                    return answer_to(error, method)
+                    response: Message | Ready = await handler(
+                        request, _call(request, context, node)
+                    )
+                except Accepted as accepted:
+                    return answer_to(accepted, method)
+                except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
+                    await _fail_call(error, method, context)
                 return response
 
             return grpc.unary_unary_rpc_method_handler(unary, read, _SERIALIZED)
         case False, True:
 
             async def stream(request: Message, context: Context) -> AsyncIterator[Message]:
-                call = _call(request, context, node)
-                with _errors_of(method):
-                    async for response in handler(request, call):
+                try:
+                    async for response in handler(request, _call(request, context, node)):
                         yield response
+                except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
+                    await _fail_call(error, method, context)
 
             return grpc.unary_stream_rpc_method_handler(stream, read, _SERIALIZED)
         case True, False:
@@ -225,12 +239,11 @@ def _uploading(handler: Handler, node: Node, method: MethodDescriptor) -> Handle
                 raise errors.BadFieldError(fields={"header": "the first message must be it"})
             _check_account(first.header, context)
             access.check_account(first.header.account_id)
-            with _errors_of(method):
-                response: Message = await handler(first.header, requests, Call(node, math.inf))
-            return response
-        except Exception:
+            response: Message = await handler(first.header, requests, Call(node, math.inf))
+        except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
             await drain(requests)
-            raise
+            await _fail_call(error, method, context)
+        return response
 
     return upload
 
@@ -243,21 +256,23 @@ def _conversing(handler: Handler, node: Node, method: MethodDescriptor) -> Handl
                 async with asyncio.timeout(SLOW_READER_S):
                     await context.write(response)
         except TimeoutError:
-            raise errors.OverloadedError(
-                f"{method.name}: its responses were not read for {SLOW_READER_S:.0f} s"
-            ) from None
+            reason = f"{method.name}: the client read no response for {SLOW_READER_S:.0f} s"
+            await _fail_call(errors.OverloadedError(reason), method, context)
+        except errors.MailraftError as error:
+            await _fail_call(error, method, context)
         finally:
             await responses.aclose()
 
     return converse
 
 
-@contextmanager
-def _errors_of(method: MethodDescriptor) -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:  # noqa: BLE001 - to_error logs what is a bug
-        raise to_error(error, method.full_name) from None
+async def _fail_call(error: Exception, method: MethodDescriptor, context: Context) -> NoReturn:
+    """End a call with the API error that corresponds to an exception of its handler."""
+    if isinstance(error, grpc.aio.BaseError):  # The call has already been aborted.
+        raise error
+    if observed.current() is None:  # The server has no Interceptor that would set the status.
+        await errors.abort(context, to_error(error, method.full_name))
+    raise to_error(error, method.full_name) from None
 
 
 def _call(request: Message, context: Context, node: Node) -> Call:

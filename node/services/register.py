@@ -11,7 +11,7 @@ from grpc_reflection.v1alpha import reflection
 
 from mailraft.node.services.accounts import logins, mailboxes
 from mailraft.node.services.accounts.accounts import Accounts
-from mailraft.node.services.base import Node, Service, generic_handler, service
+from mailraft.node.services.base import Node, Service, bind_service, generic_handler
 from mailraft.node.services.batch import Batch
 from mailraft.node.services.cluster import Cluster, Maps
 from mailraft.node.services.reading import blobs, messages
@@ -22,117 +22,69 @@ from mailraft.node.services.steps import Steps
 from mailraft.node.services.watching import changes
 from mailraft.node.services.watching.watch import Watch
 from mailraft.node.services.watching.watch_shard import WatchShard
-from mailraft.node.services.writing import expunge, moves
-from mailraft.node.services.writing.append import AppendMessages
-from mailraft.node.services.writing.delivery import DeliverMessages
-from mailraft.node.services.writing.keywords import ModifyKeywords
+from mailraft.node.services.writing import append, delivery, expunge, keywords, moves, waiting
 from mailraft.node.services.writing.uploads import Uploads
-from mailraft.node.services.writing.waiting import WaitCommitted
-from mailraft.v1 import (
-    account_pb2,
-    batch_pb2,
-    blob_pb2,
-    cluster_pb2,
-    login_pb2,
-    mailbox_pb2,
-    message_service_pb2,
-)
 from mailraft.wire.server import tunnel
 
 
 def services_of(node: Node, maps: Maps, version: str, stopping: asyncio.Event) -> list[Service]:
-    accounts, cluster, steps = Accounts(), Cluster(node, maps, version), Steps()
-    lists = messages.Lists(steps)
-    mail = (
-        service(
-            account_pb2.DESCRIPTOR.services_by_name["AccountService"],
-            accounts.CreateAccount,
-            accounts.GetAccount,
-            accounts.ListAccounts,
-            accounts.UpdateAccount,
-            accounts.DeleteAccount,
+    """Create the handlers of a node and bind them to the services of mailraft.v1.
+
+    Handlers are found by name, so a new RPC in one of these modules or classes needs no entry here.
+    """
+    steps = Steps()
+    services = [
+        bind_service("AccountService", Accounts()),
+        bind_service("MailboxService", mailboxes),
+        bind_service(
+            "MessageService",
+            append,
+            changes,
+            delivery,
+            expunge,
+            keywords,
+            messages,
+            moves,
+            waiting,
+            messages.Lists(steps),
+            Searches(steps),
+            Threads(steps),
+            Watch(node, stopping),
+            WatchShard(stopping),
         ),
-        service(
-            mailbox_pb2.DESCRIPTOR.services_by_name["MailboxService"],
-            mailboxes.CreateMailbox,
-            mailboxes.GetMailbox,
-            mailboxes.ListMailboxes,
-            mailboxes.UpdateMailbox,
-            mailboxes.DeleteMailbox,
-        ),
-        service(
-            message_service_pb2.DESCRIPTOR.services_by_name["MessageService"],
-            DeliverMessages,
-            AppendMessages,
-            ModifyKeywords,
-            moves.UpdateMemberships,
-            moves.MoveMessages,
-            moves.CopyMessages,
-            expunge.ExpungeMessages,
-            expunge.UndeleteMessages,
-            messages.GetMessage,
-            messages.BatchGetMessages,
-            lists.ListMessages,
-            lists.ListUids,
-            Searches(steps).SearchMessages,
-            Threads(steps).BatchGetThreads,
-            changes.ListChanges,
-            changes.ListMailboxChanges,
-            WaitCommitted,
-            Watch(node, stopping).Watch,
-            WatchShard(stopping).WatchShard,
-        ),
-        service(
-            blob_pb2.DESCRIPTOR.services_by_name["BlobService"],
-            blobs.GetBlob,
-            blobs.DownloadBlob,
-            Structures().GetStructure,
-            Uploads().UploadBlob,
-        ),
-    )
+        bind_service("BlobService", blobs, Structures(), Uploads()),
+        bind_service("LoginService", logins, logins.PasswordChecks()),
+    ]
     return [
-        *mail,
-        service(
-            login_pb2.DESCRIPTOR.services_by_name["LoginService"],
-            logins.SetPassword,
-            logins.DeletePassword,
-            logins.ListPasswords,
-            logins.ExportPasswords,
-            logins.PasswordChecks().CheckPassword,
-            logins.SetAlias,
-            logins.DeleteAlias,
-            logins.GetAlias,
-            logins.ListAliases,
-        ),
-        service(batch_pb2.DESCRIPTOR.services_by_name["BatchService"], Batch(mail).Execute),
-        service(
-            cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"],
-            cluster.GetClusterMap,
-            cluster.WatchClusterMap,
-            cluster.ListNodes,
-            cluster.GetShard,
-            cluster.ListShards,
-            cluster.Locate,
-            cluster.GetCapabilities,
-        ),
+        *services,
+        bind_service("BatchService", Batch(services)),
+        bind_service("ClusterService", Cluster(node, maps, version)),
     ]
 
 
 async def register(
     server: grpc.aio.Server,
-    node: Node,
-    maps: Maps,
-    version: str,
+    node: Node | None = None,
+    maps: Maps | None = None,
+    version: str | None = None,
     stopping: asyncio.Event | None = None,
     *,
     extra: Sequence[Service] = (),
+    shards: Node | None = None,
 ) -> health.aio.HealthServicer:
-    """Adds the services of mailraft.v1, health and reflection; to be awaited before server.start().
+    """Add the mailraft.v1, health and reflection services to a server that has not started yet.
 
-    Answers the health servicer, in which each service is SERVING. The server needs an Interceptor.
-    stopping: set before server.stop(), it ends the streams that have no end of their own.
-    extra: services of the composition root.
+    Returns the health servicer, in which every service is SERVING. Authorization, rate limits and
+    tunnels are available only if the server was created with an Interceptor.
+
+    The arguments `node`, `maps` and `version` are required. They have defaults only so that `node`
+    can also be passed as `shards`, its name in release 0.3.0. Set the event `stopping` before
+    `server.stop()` to end the streams that never end by themselves. `extra` lists additional
+    services to serve, such as those of the control plane.
     """
+    node = shards if node is None else node
+    if node is None or maps is None or version is None:
+        raise TypeError("register() requires the arguments node, maps and version")
     stopping = stopping or asyncio.Event()
     services = [*services_of(node, maps, version, stopping), *extra]
     handlers = [generic_handler(each, node) for each in services]

@@ -1,29 +1,18 @@
-"""How every call of mailraft.v1 is routed: the one table, for the router process and the client."""
+"""The routing table of the public API, built from the method options in the .proto files."""
 
 from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass
-from types import ModuleType
 from typing import cast
 
 from google.protobuf import message_factory
 from google.protobuf.message import Message
 
-from mailraft.v1 import (
-    account_pb2,
-    admin_pb2,
-    batch_pb2,
-    blob_pb2,
-    cluster_pb2,
-    common_pb2,
-    delivery_pb2,
-    job_pb2,
-    login_pb2,
-    mailbox_pb2,
-    message_service_pb2,
-)
+from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
+from mailraft.v1.options_pb2 import MethodPolicy
+from mailraft.wire import method_policies
 
 
 class Route(enum.Enum):
@@ -52,103 +41,6 @@ class Duration(enum.Enum):
 
 # Messages that a mutation names, for it to travel with others.
 SMALL_CHANGE_MAX = 16
-
-# By service: method -> how. A READ that is QUICK and has a place in BatchItem is coalesced.
-_SHORT, _LONG = Duration.SHORT, Duration.LONG
-_ACCOUNT = {
-    "CreateAccount": (Route.WRITE, _SHORT),
-    "GetAccount": (Route.READ, _SHORT),
-    "ListAccounts": (Route.EVERY_SHARD, _LONG),
-    "UpdateAccount": (Route.WRITE, _SHORT),
-    "DeleteAccount": (Route.WRITE, _LONG),  # a series of proposals
-}
-_MAILBOX = {
-    "CreateMailbox": (Route.WRITE, _SHORT),
-    "GetMailbox": (Route.READ, _SHORT),
-    "ListMailboxes": (Route.READ, _SHORT),
-    "UpdateMailbox": (Route.WRITE, _SHORT),
-    "DeleteMailbox": (Route.WRITE, _LONG),
-}
-_MESSAGE = {
-    "DeliverMessages": (Route.DELIVER, _SHORT),
-    "AppendMessages": (Route.WRITE, _SHORT),
-    "GetMessage": (Route.READ, _SHORT),
-    "BatchGetMessages": (Route.READ, _SHORT),
-    "BatchGetThreads": (Route.READ, _SHORT),
-    "ListMessages": (Route.READ, _SHORT),
-    "ListUids": (Route.READ, _SHORT),
-    "SearchMessages": (Route.READ, _LONG),
-    "ModifyKeywords": (Route.WRITE, _SHORT),
-    "UpdateMemberships": (Route.WRITE, _SHORT),
-    "MoveMessages": (Route.WRITE, _SHORT),
-    "CopyMessages": (Route.WRITE, _SHORT),
-    "ExpungeMessages": (Route.WRITE, _SHORT),
-    "UndeleteMessages": (Route.WRITE, _SHORT),
-    "ListChanges": (Route.READ, _SHORT),
-    "ListMailboxChanges": (Route.READ, _SHORT),
-    "Watch": (Route.WATCH, _LONG),
-    "WatchShard": (Route.SHARD, _LONG),
-    # The leader that took the write knows first; it waits until the fate is known.
-    "WaitCommitted": (Route.WRITE, _LONG),
-}
-_LOGIN = {
-    "SetPassword": (Route.WRITE, _SHORT),
-    "DeletePassword": (Route.WRITE, _SHORT),
-    "ListPasswords": (Route.READ, _SHORT),
-    "ExportPasswords": (Route.READ, _SHORT),
-    "CheckPassword": (Route.READ, _LONG),  # others may be checked before it
-    "SetAlias": (Route.WRITE, _SHORT),
-    "DeleteAlias": (Route.WRITE, _SHORT),
-    "GetAlias": (Route.READ, _SHORT),
-    "ListAliases": (Route.SHARD, _SHORT),
-}
-_BLOB = {
-    "GetBlob": (Route.READ, _SHORT),
-    "UploadBlob": (Route.UPLOAD, _LONG),
-    "DownloadBlob": (Route.READ, _LONG),
-    "GetStructure": (Route.READ, _LONG),  # parses a whole message
-}
-_CLUSTER = {
-    "GetClusterMap": (Route.MAP, _SHORT),
-    "WatchClusterMap": (Route.MAP, _LONG),
-    "ListNodes": (Route.ANY, _SHORT),
-    "GetShard": (Route.ANY, _SHORT),
-    "ListShards": (Route.ANY, _SHORT),
-    "Locate": (Route.MAP, _SHORT),
-    "GetCapabilities": (Route.MAP, _SHORT),
-}
-_ADMIN = {
-    "GetClusterStatus": (Route.ANY, _SHORT),
-    "AddNode": (Route.ANY, _LONG),
-    "DrainNode": (Route.ANY, _LONG),
-    "UndrainNode": (Route.ANY, _LONG),
-    "DecommissionNode": (Route.ANY, _LONG),
-    "RemoveNode": (Route.ANY, _LONG),
-    "TransferLeadership": (Route.ANY, _LONG),
-    "MoveShard": (Route.ANY, _LONG),
-    "Rebalance": (Route.ANY, _LONG),
-    "FinalizeUpgrade": (Route.ANY, _LONG),
-    "GetSettings": (Route.ANY, _SHORT),
-    "UpdateSettings": (Route.ANY, _LONG),
-}
-_JOB = {
-    "StartJob": (Route.ANY, _LONG),
-    "GetJob": (Route.ANY, _SHORT),
-    "ListJobs": (Route.ANY, _SHORT),
-    "CancelJob": (Route.ANY, _LONG),
-    "WatchJob": (Route.ANY, _LONG),
-}
-_SERVICES: tuple[tuple[ModuleType, str, Mapping[str, tuple[Route, Duration]]], ...] = (
-    (account_pb2, "AccountService", _ACCOUNT),
-    (mailbox_pb2, "MailboxService", _MAILBOX),
-    (message_service_pb2, "MessageService", _MESSAGE),
-    (blob_pb2, "BlobService", _BLOB),
-    (login_pb2, "LoginService", _LOGIN),
-    (batch_pb2, "BatchService", {"Execute": (Route.BATCH, _SHORT)}),
-    (cluster_pb2, "ClusterService", _CLUSTER),
-    (admin_pb2, "AdminService", _ADMIN),
-    (job_pb2, "JobService", _JOB),
-)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -184,42 +76,36 @@ class Method:
         return self.mutation and self.duration is Duration.SHORT and bool(self.batch_field)
 
 
-def _load() -> dict[str, Method]:
-    items = {
+def _build_methods() -> dict[str, Method]:
+    batch_fields = {
         field.message_type.full_name: field.name
         for field in batch_pb2.BatchItem.DESCRIPTOR.fields
         if field.message_type is not None
     }
     methods = {}
-    for module, service_name, table in _SERVICES:
-        service = module.DESCRIPTOR.services_by_name[service_name]
-        for name, (route, duration) in table.items():
-            found = service.methods_by_name[name]
-            request = found.input_type
-            method = Method(
-                service=service.full_name,
-                name=name,
-                route=route,
-                duration=duration,
-                request=message_factory.GetMessageClass(request),
-                response=message_factory.GetMessageClass(found.output_type),
-                client_streaming=found.client_streaming,
-                server_streaming=found.server_streaming,
-                mutation=_is_mutation(name, request.fields_by_name),
-                batch_field=items.get(request.full_name, ""),
-                coalesced=route is Route.READ and duration is _SHORT and request.full_name in items,
-            )
-            methods[method.path] = method
+    for path, (rpc, policy) in method_policies.load_methods(method_policies.PUBLIC_PACKAGE).items():
+        if policy.route == MethodPolicy.ROUTE_DIRECT:
+            continue
+        route = Route[MethodPolicy.Route.Name(policy.route).removeprefix("ROUTE_")]
+        batch_field = batch_fields.get(rpc.input_type.full_name, "")
+        has_request_id = "request_id" in rpc.input_type.fields_by_name
+        methods[path] = Method(
+            service=rpc.containing_service.full_name,
+            name=rpc.name,
+            route=route,
+            duration=Duration.LONG if policy.long_running else Duration.SHORT,
+            request=message_factory.GetMessageClass(rpc.input_type),
+            response=message_factory.GetMessageClass(rpc.output_type),
+            client_streaming=rpc.client_streaming,
+            server_streaming=rpc.server_streaming,
+            mutation=policy.mutation if policy.HasField("mutation") else has_request_id,
+            batch_field=batch_field,
+            coalesced=route is Route.READ and not policy.long_running and bool(batch_field),
+        )
     return methods
 
 
-def _is_mutation(name: str, fields: Mapping[str, object]) -> bool:
-    return name in {"DeliverMessages", "Execute", "UploadBlob"} or (
-        "request_id" in fields and name != "WaitCommitted"
-    )
-
-
-METHODS: Mapping[str, Method] = _load()
+METHODS: Mapping[str, Method] = _build_methods()
 SERVICES: tuple[str, ...] = tuple(dict.fromkeys(method.service for method in METHODS.values()))
 _BY_REQUEST = {method.request: method for method in METHODS.values()}
 _BY_BATCH_FIELD = {method.batch_field: method for method in METHODS.values() if method.batch_field}

@@ -20,35 +20,20 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from mailraft.internal.v1 import peer_service_pb2
-from mailraft.v1 import (
-    account_pb2,
-    admin_pb2,
-    batch_pb2,
-    blob_pb2,
-    cluster_pb2,
-    job_pb2,
-    mailbox_pb2,
-    message_service_pb2,
-)
+from mailraft.wire import method_policies
 
 CALL_DEADLINE_S = 4.0
 CALLS_AT_ONCE = 32
 DEPTH_MAX = 6
-_FILES = (
-    account_pb2,
-    admin_pb2,
-    batch_pb2,
-    blob_pb2,
-    cluster_pb2,
-    job_pb2,
-    mailbox_pb2,
-    message_service_pb2,
-    peer_service_pb2,
-    health_pb2,
-    reflection_pb2,
-)
 SERVICES: list[ServiceDescriptor] = [
-    service for file in _FILES for service in file.DESCRIPTOR.services_by_name.values()
+    *(
+        service
+        for name, service in method_policies.load_services(method_policies.PUBLIC_PACKAGE).items()
+        if name != "TunnelService"  # A tunnel only carries the calls of the other services.
+    ),
+    *peer_service_pb2.DESCRIPTOR.services_by_name.values(),
+    *health_pb2.DESCRIPTOR.services_by_name.values(),
+    *reflection_pb2.DESCRIPTOR.services_by_name.values(),
 ]
 
 

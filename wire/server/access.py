@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from mailraft.v1 import batch_pb2
-from mailraft.wire import errors
+from mailraft.v1.options_pb2 import MethodPolicy
+from mailraft.wire import errors, method_policies
 from mailraft.wire.server import accounts
 from mailraft.wire.server.accounts import Accounts
 
@@ -42,115 +43,43 @@ class Role(enum.StrEnum):
 # What release 0.1.0 called them; its certificates stay valid until they expire.
 _OLD_NAMES = {"client": Role.SERVICE, "admin": Role.OPERATOR}
 EVERYBODY = frozenset(Role)
-_MANAGE_ACCOUNTS = frozenset({Role.ROUTER, Role.SERVICE, Role.OPERATOR})
-_MAIL = _MANAGE_ACCOUNTS | {Role.GATEWAY}
 OPERATE = frozenset({Role.OPERATOR})
-_LOOK = frozenset({Role.OPERATOR, Role.AUDITOR})
-_MEMBERS = frozenset({Role.NODE})
 
-# By service, and what calls to it go by; a call that differs is named below it.
-_MAIL_CALLS = {
-    "AccountService": "GetAccount ListAccounts",
-    "MailboxService": "CreateMailbox GetMailbox ListMailboxes UpdateMailbox DeleteMailbox",
-    "MessageService": (
-        "DeliverMessages AppendMessages GetMessage BatchGetMessages BatchGetThreads ListMessages "
-        "ListUids SearchMessages ModifyKeywords UpdateMemberships MoveMessages CopyMessages "
-        "ExpungeMessages UndeleteMessages ListChanges ListMailboxChanges Watch WatchShard "
-        "WaitCommitted"
-    ),
-    "BlobService": "GetBlob UploadBlob DownloadBlob GetStructure",
-    "BatchService": "Execute",
-    "TunnelService": "Tunnel",
-    "LoginService": "CheckPassword GetAlias ListAliases",
+_METHODS = {
+    **method_policies.load_methods(method_policies.PUBLIC_PACKAGE),
+    **method_policies.load_methods(method_policies.INTERNAL_PACKAGE),
 }
-# A gateway is exposed to the Internet, so its certificate must not be able to take over an account.
-_ACCOUNT_MANAGEMENT_CALLS = {
-    "AccountService": "CreateAccount UpdateAccount DeleteAccount",
-    "LoginService": "SetPassword DeletePassword ListPasswords SetAlias DeleteAlias",
-}
-_LOOKING = {
-    "AdminService": "GetClusterStatus GetSettings",
-    "JobService": "GetJob ListJobs WatchJob",
-}
-_OPERATING = {
-    "AdminService": (
-        "AddNode DrainNode UndrainNode DecommissionNode RemoveNode TransferLeadership MoveShard "
-        "Rebalance FinalizeUpgrade UpdateSettings"
-    ),
-    "JobService": "StartJob CancelJob",
-    "LoginService": "ExportPasswords",  # it returns password hashes
-}
-_CLUSTER = {
-    "ClusterService": (
-        "GetClusterMap WatchClusterMap ListNodes GetShard ListShards Locate GetCapabilities"
-    ),
-}
-_INTERNAL_MEMBERS = {
-    "PeerService": "Exchange InstallSnapshot GetDigests GetPosition",
-    "ControlService": "Report ChangeMembers HandOver",
-}
-_INTERNAL_LOOKING = {
-    "AuditService": "AuditBodies Scrub",
-    "InspectService": "Hot",
-    "RecoveryService": "Survey",
-}
-_INTERNAL_OPERATING = {
-    "BackupService": "ReadShard ReadLog ReadContents CreateRestored",
-    "InspectService": "HotNamed Measure",
-    "RecoveryService": "Force DropCopies",
-}
-_INTERNAL_BOTH = {"InspectService": "Ping"}
-_COMMON = {
-    "grpc.health.v1.Health": "Check List Watch",
-    "grpc.reflection.v1alpha.ServerReflection": "ServerReflectionInfo",
-}
+# The gRPC project defines these services, so they cannot carry mailraft's method option.
+_STANDARD_PATHS = (
+    "/grpc.health.v1.Health/Check",
+    "/grpc.health.v1.Health/List",
+    "/grpc.health.v1.Health/Watch",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+)
 
 
-def _paths(package: str, calls: Mapping[str, str]) -> Iterable[str]:
-    return (f"/{package}{service}/{name}" for service in calls for name in calls[service].split())
+def _convert_roles(policy: MethodPolicy) -> frozenset[Role]:
+    names = (MethodPolicy.Role.Name(role).removeprefix("ROLE_") for role in policy.roles)
+    return frozenset(Role[name] for name in names)
 
 
+def _select_audited(audit: MethodPolicy.Audit.ValueType) -> frozenset[str]:
+    return frozenset(path for path, method in _METHODS.items() if method.policy.audit == audit)
+
+
+# This table maps the gRPC path of each RPC to the roles that may call it.
 TABLE: Mapping[str, frozenset[Role]] = {
-    **dict.fromkeys(_paths("mailraft.v1.", _MAIL_CALLS), _MAIL),
-    **dict.fromkeys(_paths("mailraft.v1.", _ACCOUNT_MANAGEMENT_CALLS), _MANAGE_ACCOUNTS),
-    **dict.fromkeys(_paths("mailraft.v1.", _CLUSTER), EVERYBODY),
-    **dict.fromkeys(_paths("mailraft.v1.", _LOOKING), _LOOK),
-    **dict.fromkeys(_paths("mailraft.v1.", _OPERATING), OPERATE),
-    **dict.fromkeys(_paths("mailraft.internal.v1.", _INTERNAL_MEMBERS), _MEMBERS),
-    **dict.fromkeys(_paths("mailraft.internal.v1.", _INTERNAL_LOOKING), _LOOK),
-    **dict.fromkeys(_paths("mailraft.internal.v1.", _INTERNAL_OPERATING), OPERATE),
-    **dict.fromkeys(_paths("mailraft.internal.v1.", _INTERNAL_BOTH), _MEMBERS | _LOOK),
-    **dict.fromkeys(_paths("", _COMMON), EVERYBODY),
+    **{path: _convert_roles(method.policy) for path, method in _METHODS.items()},
+    **dict.fromkeys(_STANDARD_PATHS, EVERYBODY),
 }
-
-
-# Calls that tell what is in mail, headers included. An operator who makes one is recorded.
-_READING = frozenset(
-    _paths(
-        "mailraft.v1.",
-        {
-            "MessageService": "GetMessage BatchGetMessages ListMessages SearchMessages",
-            "BlobService": "GetBlob DownloadBlob GetStructure",
-        },
-    )
-)
-# These calls change who can use an account or receives its mail. They are recorded for every role.
-_ALWAYS_AUDITED = frozenset(
-    _paths(
-        "mailraft.v1.",
-        {
-            "AccountService": "DeleteAccount",
-            "LoginService": "SetPassword DeletePassword SetAlias DeleteAlias",
-        },
-    )
-)
-# The call that each field of a batch item stands for.
+_READING = _select_audited(MethodPolicy.AUDIT_OPERATOR)
+_ALWAYS_AUDITED = _select_audited(MethodPolicy.AUDIT_ALWAYS)
+# This table maps each request field of a batch item to the path of the corresponding RPC.
 _BATCH_ITEM_PATHS = {
     field.name: path
     for field in batch_pb2.BatchItem.DESCRIPTOR.oneofs_by_name["request"].fields
-    for path in TABLE
-    if field.message_type is not None
-    and f"{path.rpartition('/')[2]}Request" == field.message_type.name
+    for path, method in _METHODS.items()
+    if method.descriptor.input_type is field.message_type
 }
 
 

@@ -13,12 +13,16 @@ from typing import Any, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
 from mailraft.v1 import batch_pb2, delivery_pb2
-from mailraft.wire import errors, limits
+from mailraft.wire import errors, limits, method_policies
 
 URI_PREFIX = "mailraft:accounts/"
 PATTERNS_MAX = 64
-# Calls without an account whose answers say nothing of any.
-_OF_NOBODY = ("/mailraft.v1.ClusterService/", "/grpc.")
+# A certificate that is limited to certain accounts may call these RPCs, which name no account.
+_ACCOUNT_INDEPENDENT_PATHS = frozenset(
+    path
+    for path, method in method_policies.load_methods(method_policies.PUBLIC_PACKAGE).items()
+    if method.policy.account_independent
+)
 
 Item = TypeVar("Item")
 
@@ -114,7 +118,7 @@ def _check(method: str, request: Any, accounts: Accounts) -> None:
     account_id = getattr(request, "account_id", None)
     if account_id is not None:
         accounts.check(account_id)
-    elif not method.startswith(_OF_NOBODY):
+    elif method not in _ACCOUNT_INDEPENDENT_PATHS and not method.startswith("/grpc."):
         raise errors.AccountNotAllowedError(f"{method} is about all accounts")
 
 

@@ -87,7 +87,10 @@ def handler(
         why = "a tunnel carries unary calls of mailraft.v1"
         return await errors.abort(call, errors.UnimplementedError(why))
 
-    async def run(admitted: Admitted, context: Any) -> None:
+    async def run(admitted: object, context: Any) -> None:
+        if not isinstance(admitted, Admitted):  # Clients then fall back to direct calls.
+            await errors.abort(context, errors.UnimplementedError("this server has no tunnels"))
+
         async def serve(call: Carried) -> bytes:
             return await admitted.carry(call, unary.get(call.method) or await find(call))
 

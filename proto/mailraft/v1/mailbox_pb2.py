@@ -24,9 +24,10 @@ _sym_db = _symbol_database.Default()
 
 from google.protobuf import field_mask_pb2 as google_dot_protobuf_dot_field__mask__pb2
 from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
+from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/mailbox.proto\x12\x0bmailraft.v1\x1a google/protobuf/field_mask.proto\x1a\x18mailraft/v1/common.proto\"\xab\x04\n\x07Mailbox\x12\n\n\x02id\x18\x01 \x01(\t\x12\x11\n\tparent_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12&\n\x04role\x18\x04 \x01(\x0e\x32\x18.mailraft.v1.MailboxRole\x12\x12\n\nsubscribed\x18\x05 \x01(\x08\x12\x12\n\nsort_order\x18\x06 \x01(\r\x12\x14\n\x0cuid_validity\x18\x07 \x01(\r\x12\x10\n\x08uid_next\x18\x08 \x01(\r\x12\x16\n\x0ehighest_modseq\x18\t \x01(\x04\x12\x16\n\x0e\x63reated_modseq\x18\n \x01(\x04\x12\x16\n\x0etotal_messages\x18\x0b \x01(\r\x12\x17\n\x0funseen_messages\x18\x0c \x01(\r\x12\x18\n\x10\x64\x65leted_messages\x18\r \x01(\r\x12\x15\n\rtotal_threads\x18\x0e \x01(\r\x12\x16\n\x0eunread_threads\x18\x0f \x01(\r\x12\x12\n\nsize_bytes\x18\x10 \x01(\x04\x12\x17\n\x0fkeywords_in_use\x18\x11 \x03(\t\x12)\n\tretention\x18\x12 \x01(\x0b\x32\x16.mailraft.v1.Retention\x12\x38\n\nattributes\x18\x13 \x03(\x0b\x32$.mailraft.v1.Mailbox.AttributesEntry\x12\x0c\n\x04\x65tag\x18\x14 \x01(\t\x1a\x31\n\x0f\x41ttributesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"s\n\tRetention\x12\x18\n\x10\x65xpunge_after_ms\x18\x01 \x01(\x04\x12\x1f\n\x12undelete_window_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x14\n\x0cmax_messages\x18\x03 \x01(\x04\x42\x15\n\x13_undelete_window_ms\"\x97\x01\n\x14\x43reateMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07mailbox\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"r\n\x15\x43reateMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"\xdc\x01\n\x11GetMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x14\n\nmailbox_id\x18\x03 \x01(\tH\x00\x12\x30\n\x0cmailbox_role\x18\x04 \x01(\x0e\x32\x18.mailraft.v1.MailboxRoleH\x00\x12\x30\n\x0cmailbox_path\x18\x05 \x01(\x0b\x32\x18.mailraft.v1.MailboxPathH\x00\x42\t\n\x07mailbox\"\x1c\n\x0bMailboxPath\x12\r\n\x05names\x18\x01 \x03(\t\"o\n\x12GetMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"\x81\x01\n\x14ListMailboxesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"\x8d\x01\n\x15ListMailboxesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\'\n\tmailboxes\x18\x03 \x03(\x0b\x32\x14.mailraft.v1.Mailbox\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"\xc8\x01\n\x14UpdateMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07mailbox\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\x12/\n\x0bupdate_mask\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"r\n\x15UpdateMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"\xa1\x01\n\x14\x44\x65leteMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x12\n\nmailbox_id\x18\x04 \x01(\t\x12\r\n\x05\x66orce\x18\x05 \x01(\x08\x12\x0c\n\x04\x65tag\x18\x06 \x01(\t\"K\n\x15\x44\x65leteMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served2\xbf\x03\n\x0eMailboxService\x12V\n\rCreateMailbox\x12!.mailraft.v1.CreateMailboxRequest\x1a\".mailraft.v1.CreateMailboxResponse\x12M\n\nGetMailbox\x12\x1e.mailraft.v1.GetMailboxRequest\x1a\x1f.mailraft.v1.GetMailboxResponse\x12V\n\rListMailboxes\x12!.mailraft.v1.ListMailboxesRequest\x1a\".mailraft.v1.ListMailboxesResponse\x12V\n\rUpdateMailbox\x12!.mailraft.v1.UpdateMailboxRequest\x1a\".mailraft.v1.UpdateMailboxResponse\x12V\n\rDeleteMailbox\x12!.mailraft.v1.DeleteMailboxRequest\x1a\".mailraft.v1.DeleteMailboxResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/mailbox.proto\x12\x0bmailraft.v1\x1a google/protobuf/field_mask.proto\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\"\xab\x04\n\x07Mailbox\x12\n\n\x02id\x18\x01 \x01(\t\x12\x11\n\tparent_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12&\n\x04role\x18\x04 \x01(\x0e\x32\x18.mailraft.v1.MailboxRole\x12\x12\n\nsubscribed\x18\x05 \x01(\x08\x12\x12\n\nsort_order\x18\x06 \x01(\r\x12\x14\n\x0cuid_validity\x18\x07 \x01(\r\x12\x10\n\x08uid_next\x18\x08 \x01(\r\x12\x16\n\x0ehighest_modseq\x18\t \x01(\x04\x12\x16\n\x0e\x63reated_modseq\x18\n \x01(\x04\x12\x16\n\x0etotal_messages\x18\x0b \x01(\r\x12\x17\n\x0funseen_messages\x18\x0c \x01(\r\x12\x18\n\x10\x64\x65leted_messages\x18\r \x01(\r\x12\x15\n\rtotal_threads\x18\x0e \x01(\r\x12\x16\n\x0eunread_threads\x18\x0f \x01(\r\x12\x12\n\nsize_bytes\x18\x10 \x01(\x04\x12\x17\n\x0fkeywords_in_use\x18\x11 \x03(\t\x12)\n\tretention\x18\x12 \x01(\x0b\x32\x16.mailraft.v1.Retention\x12\x38\n\nattributes\x18\x13 \x03(\x0b\x32$.mailraft.v1.Mailbox.AttributesEntry\x12\x0c\n\x04\x65tag\x18\x14 \x01(\t\x1a\x31\n\x0f\x41ttributesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"s\n\tRetention\x12\x18\n\x10\x65xpunge_after_ms\x18\x01 \x01(\x04\x12\x1f\n\x12undelete_window_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x14\n\x0cmax_messages\x18\x03 \x01(\x04\x42\x15\n\x13_undelete_window_ms\"\x97\x01\n\x14\x43reateMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07mailbox\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"r\n\x15\x43reateMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"\xdc\x01\n\x11GetMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x14\n\nmailbox_id\x18\x03 \x01(\tH\x00\x12\x30\n\x0cmailbox_role\x18\x04 \x01(\x0e\x32\x18.mailraft.v1.MailboxRoleH\x00\x12\x30\n\x0cmailbox_path\x18\x05 \x01(\x0b\x32\x18.mailraft.v1.MailboxPathH\x00\x42\t\n\x07mailbox\"\x1c\n\x0bMailboxPath\x12\r\n\x05names\x18\x01 \x03(\t\"o\n\x12GetMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"\x81\x01\n\x14ListMailboxesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"\x8d\x01\n\x15ListMailboxesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\'\n\tmailboxes\x18\x03 \x03(\x0b\x32\x14.mailraft.v1.Mailbox\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"\xc8\x01\n\x14UpdateMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07mailbox\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\x12/\n\x0bupdate_mask\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"r\n\x15UpdateMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"\xa1\x01\n\x14\x44\x65leteMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x12\n\nmailbox_id\x18\x04 \x01(\t\x12\r\n\x05\x66orce\x18\x05 \x01(\x08\x12\x0c\n\x04\x65tag\x18\x06 \x01(\t\"K\n\x15\x44\x65leteMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served2\x8c\x04\n\x0eMailboxService\x12\x65\n\rCreateMailbox\x12!.mailraft.v1.CreateMailboxRequest\x1a\".mailraft.v1.CreateMailboxResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x02\x12\x04\x02\x03\x04\x05\x12\\\n\nGetMailbox\x12\x1e.mailraft.v1.GetMailboxRequest\x1a\x1f.mailraft.v1.GetMailboxResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12\x65\n\rListMailboxes\x12!.mailraft.v1.ListMailboxesRequest\x1a\".mailraft.v1.ListMailboxesResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12\x65\n\rUpdateMailbox\x12!.mailraft.v1.UpdateMailboxRequest\x1a\".mailraft.v1.UpdateMailboxResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x02\x12\x04\x02\x03\x04\x05\x12g\n\rDeleteMailbox\x12!.mailraft.v1.DeleteMailboxRequest\x1a\".mailraft.v1.DeleteMailboxResponse\"\x0f\xaa\xaa\xd2\x1b\n\x08\x02\x12\x04\x02\x03\x04\x05 \x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,34 +36,44 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_MAILBOX_ATTRIBUTESENTRY']._loaded_options = None
   _globals['_MAILBOX_ATTRIBUTESENTRY']._serialized_options = b'8\001'
-  _globals['_MAILBOX']._serialized_start=103
-  _globals['_MAILBOX']._serialized_end=658
-  _globals['_MAILBOX_ATTRIBUTESENTRY']._serialized_start=609
-  _globals['_MAILBOX_ATTRIBUTESENTRY']._serialized_end=658
-  _globals['_RETENTION']._serialized_start=660
-  _globals['_RETENTION']._serialized_end=775
-  _globals['_CREATEMAILBOXREQUEST']._serialized_start=778
-  _globals['_CREATEMAILBOXREQUEST']._serialized_end=929
-  _globals['_CREATEMAILBOXRESPONSE']._serialized_start=931
-  _globals['_CREATEMAILBOXRESPONSE']._serialized_end=1045
-  _globals['_GETMAILBOXREQUEST']._serialized_start=1048
-  _globals['_GETMAILBOXREQUEST']._serialized_end=1268
-  _globals['_MAILBOXPATH']._serialized_start=1270
-  _globals['_MAILBOXPATH']._serialized_end=1298
-  _globals['_GETMAILBOXRESPONSE']._serialized_start=1300
-  _globals['_GETMAILBOXRESPONSE']._serialized_end=1411
-  _globals['_LISTMAILBOXESREQUEST']._serialized_start=1414
-  _globals['_LISTMAILBOXESREQUEST']._serialized_end=1543
-  _globals['_LISTMAILBOXESRESPONSE']._serialized_start=1546
-  _globals['_LISTMAILBOXESRESPONSE']._serialized_end=1687
-  _globals['_UPDATEMAILBOXREQUEST']._serialized_start=1690
-  _globals['_UPDATEMAILBOXREQUEST']._serialized_end=1890
-  _globals['_UPDATEMAILBOXRESPONSE']._serialized_start=1892
-  _globals['_UPDATEMAILBOXRESPONSE']._serialized_end=2006
-  _globals['_DELETEMAILBOXREQUEST']._serialized_start=2009
-  _globals['_DELETEMAILBOXREQUEST']._serialized_end=2170
-  _globals['_DELETEMAILBOXRESPONSE']._serialized_start=2172
-  _globals['_DELETEMAILBOXRESPONSE']._serialized_end=2247
-  _globals['_MAILBOXSERVICE']._serialized_start=2250
-  _globals['_MAILBOXSERVICE']._serialized_end=2697
+  _globals['_MAILBOXSERVICE'].methods_by_name['CreateMailbox']._loaded_options = None
+  _globals['_MAILBOXSERVICE'].methods_by_name['CreateMailbox']._serialized_options = b'\252\252\322\033\010\010\002\022\004\002\003\004\005'
+  _globals['_MAILBOXSERVICE'].methods_by_name['GetMailbox']._loaded_options = None
+  _globals['_MAILBOXSERVICE'].methods_by_name['GetMailbox']._serialized_options = b'\252\252\322\033\010\010\001\022\004\002\003\004\005'
+  _globals['_MAILBOXSERVICE'].methods_by_name['ListMailboxes']._loaded_options = None
+  _globals['_MAILBOXSERVICE'].methods_by_name['ListMailboxes']._serialized_options = b'\252\252\322\033\010\010\001\022\004\002\003\004\005'
+  _globals['_MAILBOXSERVICE'].methods_by_name['UpdateMailbox']._loaded_options = None
+  _globals['_MAILBOXSERVICE'].methods_by_name['UpdateMailbox']._serialized_options = b'\252\252\322\033\010\010\002\022\004\002\003\004\005'
+  _globals['_MAILBOXSERVICE'].methods_by_name['DeleteMailbox']._loaded_options = None
+  _globals['_MAILBOXSERVICE'].methods_by_name['DeleteMailbox']._serialized_options = b'\252\252\322\033\n\010\002\022\004\002\003\004\005 \001'
+  _globals['_MAILBOX']._serialized_start=130
+  _globals['_MAILBOX']._serialized_end=685
+  _globals['_MAILBOX_ATTRIBUTESENTRY']._serialized_start=636
+  _globals['_MAILBOX_ATTRIBUTESENTRY']._serialized_end=685
+  _globals['_RETENTION']._serialized_start=687
+  _globals['_RETENTION']._serialized_end=802
+  _globals['_CREATEMAILBOXREQUEST']._serialized_start=805
+  _globals['_CREATEMAILBOXREQUEST']._serialized_end=956
+  _globals['_CREATEMAILBOXRESPONSE']._serialized_start=958
+  _globals['_CREATEMAILBOXRESPONSE']._serialized_end=1072
+  _globals['_GETMAILBOXREQUEST']._serialized_start=1075
+  _globals['_GETMAILBOXREQUEST']._serialized_end=1295
+  _globals['_MAILBOXPATH']._serialized_start=1297
+  _globals['_MAILBOXPATH']._serialized_end=1325
+  _globals['_GETMAILBOXRESPONSE']._serialized_start=1327
+  _globals['_GETMAILBOXRESPONSE']._serialized_end=1438
+  _globals['_LISTMAILBOXESREQUEST']._serialized_start=1441
+  _globals['_LISTMAILBOXESREQUEST']._serialized_end=1570
+  _globals['_LISTMAILBOXESRESPONSE']._serialized_start=1573
+  _globals['_LISTMAILBOXESRESPONSE']._serialized_end=1714
+  _globals['_UPDATEMAILBOXREQUEST']._serialized_start=1717
+  _globals['_UPDATEMAILBOXREQUEST']._serialized_end=1917
+  _globals['_UPDATEMAILBOXRESPONSE']._serialized_start=1919
+  _globals['_UPDATEMAILBOXRESPONSE']._serialized_end=2033
+  _globals['_DELETEMAILBOXREQUEST']._serialized_start=2036
+  _globals['_DELETEMAILBOXREQUEST']._serialized_end=2197
+  _globals['_DELETEMAILBOXRESPONSE']._serialized_start=2199
+  _globals['_DELETEMAILBOXRESPONSE']._serialized_end=2274
+  _globals['_MAILBOXSERVICE']._serialized_start=2277
+  _globals['_MAILBOXSERVICE']._serialized_end=2801
 # @@protoc_insertion_point(module_scope)

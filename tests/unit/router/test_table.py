@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import ModuleType
 
 import pytest
 from tests.unit.router.fakes import FakeCluster
@@ -11,29 +10,13 @@ from tests.unit.router.fakes import FakeCluster
 from mailraft.router.core.methods import METHODS, Route, account_of, method_of, repeatable
 from mailraft.router.core.table import RoutingTable, WrongClusterError
 from mailraft.v1 import (
-    account_pb2,
-    admin_pb2,
     batch_pb2,
-    blob_pb2,
     cluster_pb2,
     delivery_pb2,
     error_pb2,
-    job_pb2,
     mailbox_pb2,
-    message_service_pb2,
 )
-from mailraft.wire import errors
-
-ALL = (
-    account_pb2,
-    admin_pb2,
-    batch_pb2,
-    blob_pb2,
-    cluster_pb2,
-    job_pb2,
-    mailbox_pb2,
-    message_service_pb2,
-)
+from mailraft.wire import errors, method_policies
 
 
 def table_of(nodes: int = 3, shards: int = 4) -> RoutingTable:
@@ -44,14 +27,14 @@ def table_of(nodes: int = 3, shards: int = 4) -> RoutingTable:
     return RoutingTable(cluster.map())
 
 
-@pytest.mark.parametrize("module", ALL, ids=lambda module: str(module.__name__))
-def test_every_call_of_the_api_is_routed(module: ModuleType) -> None:
-    """A new rpc without a line in the table fails here."""
-    for service in module.DESCRIPTOR.services_by_name.values():
-        for rpc in service.methods:
-            found = METHODS[f"/{service.full_name}/{rpc.name}"]
-            assert found.request.DESCRIPTOR is rpc.input_type
-            assert found.response.DESCRIPTOR is rpc.output_type
+def test_every_public_rpc_is_routed() -> None:
+    """The routing table has every RPC of mailraft.v1 except Tunnel, which is never forwarded."""
+    declared = dict(method_policies.load_methods(method_policies.PUBLIC_PACKAGE))
+    del declared["/mailraft.v1.TunnelService/Tunnel"]
+    assert METHODS.keys() == declared.keys()
+    for path, (rpc, _) in declared.items():
+        assert METHODS[path].request.DESCRIPTOR is rpc.input_type
+        assert METHODS[path].response.DESCRIPTOR is rpc.output_type
 
 
 def test_routes_follow_the_conventions_of_the_api() -> None:

@@ -1237,7 +1237,7 @@ Global___ExpungedSince: _TypeAlias = ExpungedSince  # noqa: Y015
 
 @_typing.final
 class DoChore(_message.Message):
-    """One bounded step of work that is due (mailraft.node.mailstore.upkeep.chores), named as its row is.
+    """One bounded step of work that is due (mailraft.node.mailstore.maintenance.chores), named as its row is.
     One that is not due any more only removes its row.
     """
 
