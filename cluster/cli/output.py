@@ -1,4 +1,6 @@
-"""How commands answer: a table or JSON on standard output, an error as a line on standard error."""
+"""CLI output: results as a table or JSON on standard output, errors as one line on standard
+error.
+"""
 
 from __future__ import annotations
 
@@ -17,40 +19,43 @@ from mailraft.wire import errors
 
 
 class Output(enum.StrEnum):
-    """As what an answer is printed."""
+    """The output format of a command, selected with -o."""
 
     TABLE = "table"
     JSON = "json"
 
 
-# Options that many commands have: docs/cli.md tells them once.
+# The help section of the options that many commands share. docs/cli.md describes them once.
 COMMON = "Common options"
 OutputOption = Annotated[
     Output,
-    typer.Option("-o", "--output", help="How to print the answer.", rich_help_panel=COMMON),
+    typer.Option("-o", "--output", help="Output format.", rich_help_panel=COMMON),
 ]
 
 _HINTS: tuple[tuple[type[errors.MailraftError], str], ...] = (
     (errors.AccountNotFoundError, "create it: mailraft account create ACCOUNT"),
-    (errors.MessageNotFoundError, "list what is there: mailraft mail list ACCOUNT"),
-    (errors.MailboxNotFoundError, "list them: mailraft mailbox list ACCOUNT"),
-    (errors.JobConflictError, "see what goes on: mailraft job list --open"),
-    (errors.NoLeaderError, "an election runs: try again in a few seconds"),
-    (errors.CommitUnknownError, "it may have been done: look before you repeat it"),
+    (errors.MessageNotFoundError, "list the messages: mailraft mail list ACCOUNT"),
+    (errors.MailboxNotFoundError, "list the mailboxes: mailraft mailbox list ACCOUNT"),
+    (errors.JobConflictError, "list the running jobs: mailraft job list --open"),
+    (errors.NoLeaderError, "an election is in progress: try again in a few seconds"),
+    (errors.CommitUnknownError, "the outcome is unknown: check the result before you retry"),
     (errors.UnavailableError, "is the cluster running? see: mailraft cluster status"),
     (errors.TimedOutError, "try again, or see: mailraft cluster status"),
-    (errors.MethodNotAllowedError, "show an administrator's certificate: --certs FOLDER/admin.pem"),
-    (errors.UnauthenticatedError, "give the folder of this cluster's certificates with --certs"),
+    (errors.MethodNotAllowedError, "use an administrator certificate: --certs FOLDER/admin.pem"),
+    (
+        errors.UnauthenticatedError,
+        "specify the directory with this cluster's certificates with --certs",
+    ),
 )
 
 
 def emit_json(value: object) -> None:
-    """One JSON document."""
+    """Print a value as one JSON document."""
     typer.echo(_json(value, indent=1))
 
 
 def _json(value: object, indent: int | None = None) -> str:
-    """Letters as they are, and what could steer a terminal as escapes of JSON."""
+    """Encode a value as JSON, keeping Unicode text but escaping terminal control characters."""
     lines = json.dumps(value, indent=indent, ensure_ascii=False).split("\n")
     return "\n".join(line if line.isprintable() else _escaped(line) for line in lines)
 
@@ -60,12 +65,15 @@ def _escaped(line: str) -> str:
 
 
 def say(text: str, *, err: bool = False) -> None:
-    """Lines for people, which may have names of files and what strangers wrote in them."""
+    """Print human-readable text, replacing control characters that untrusted input may contain."""
     typer.echo(printable(text, keep="\n"), err=err)
 
 
 def tell(output: Output, line: str, value: object, *, dry: bool = False) -> None:
-    """An answer: `value` as JSON, or one line. dry: nothing was done."""
+    """Print a command's result: `value` in JSON mode, otherwise `line`.
+
+    With `dry`, the line is marked as a dry run.
+    """
     if output is Output.JSON:
         emit_json(value)
     else:
@@ -75,7 +83,7 @@ def tell(output: Output, line: str, value: object, *, dry: bool = False) -> None
 def emit(
     output: Output, value: object, headers: Sequence[str], rows: Sequence[Sequence[object]]
 ) -> None:
-    """An answer: `value` as JSON, or the table."""
+    """Print a command's result: `value` in JSON mode, otherwise the table."""
     if output is Output.JSON:
         emit_json(value)
     else:
@@ -83,7 +91,7 @@ def emit(
 
 
 def emit_table(headers: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
-    """Columns as wide as they need to be; numbers to the right. The last column is not padded."""
+    """Print a table with columns sized to their contents and numbers aligned to the right."""
     lines = [list(headers), *([printable(str(cell)) for cell in row] for row in rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(headers))]
     numeric = [
@@ -98,7 +106,9 @@ def emit_table(headers: Sequence[str], rows: Sequence[Sequence[object]]) -> None
 
 
 def printable(text: str, *, keep: str = "") -> str:
-    """Mail is written by strangers: nothing in it may steer the terminal."""
+    """Replace non-printable characters, except those in `keep`, so that untrusted text such as a
+    message header cannot control the terminal.
+    """
     return "".join(
         char if char.isprintable() or char in keep else "\N{REPLACEMENT CHARACTER}" for char in text
     )
@@ -106,7 +116,10 @@ def printable(text: str, *, keep: str = "") -> str:
 
 @contextmanager
 def guarded(output: Output) -> Iterator[None]:
-    """Turns an expected failure into its line and exit status. Others are bugs, and look so."""
+    """Convert an expected failure in the block into an error line and an exit status.
+
+    Other exceptions are bugs and propagate with their traceback.
+    """
     try:
         yield
     except ClusterError as error:
@@ -114,7 +127,7 @@ def guarded(output: Output) -> Iterator[None]:
     except errors.MailraftError as error:
         fail(output, error.name, error.message, _hint(error), _exit_code(error))
     except OSError as error:
-        if error.filename is None:  # not about a file that somebody named
+        if error.filename is None:  # The error does not concern a file that the user specified.
             raise
         what = f"cannot use {os.fsdecode(error.filename)}: {error.strerror}"
         fail(output, FileError.reason, what, "", FileError.exit_code)
@@ -123,7 +136,7 @@ def guarded(output: Output) -> Iterator[None]:
 
 
 def fail(output: Output, reason: str, message: str, hint: str, code: ExitCode) -> None:
-    """Print an error and leave with its exit status."""
+    """Print an error and exit with the given status."""
     if output is Output.JSON:
         described = {"reason": reason, "message": message, "hint": hint}
         typer.echo(_json({"error": described}), err=True)

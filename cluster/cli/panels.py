@@ -1,4 +1,4 @@
-"""The top of the command line: help in sections, and what is short for other words."""
+"""The top-level command group, with help in sections and the --json and --version options."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ END_OF_OPTIONS = "--"
 
 
 class Panels(TyperGroup):
-    """Lists its commands under their rich_help_panel; those without one come last.
+    """A command group whose help lists the commands in sections, by `rich_help_panel`.
 
-    --json is short for `--output json` of any command. Help is plain text: the same in a pipe as on
-    a terminal.
+    Commands without a section come last. Help is plain text, so it looks the same in a pipe as on a
+    terminal. The group also accepts --json as shorthand for `--output json` in any command.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Overrides what typer does to all words."""
+        """Expand --json to --output=json, then parse the arguments as usual."""
         end = args.index(END_OF_OPTIONS) if END_OF_OPTIONS in args else len(args)
         words = ["--output=json" if each == "--json" else each for each in args[:end]]
         return super().parse_args(ctx, words + args[end:])
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Overrides what typer does without rich: one list of all."""
+        """Write the command list in sections, instead of the single list that typer writes."""
         shown = {name: command for name, command in self.commands.items() if not command.hidden}
         width = max(map(len, shown), default=0)
         panels: dict[str, list[tuple[str, str]]] = {}
@@ -49,8 +49,8 @@ def options(
     version: Annotated[
         bool,
         typer.Option(
-            "--version", callback=_version, is_eager=True, help="Show the version, and leave."
+            "--version", callback=_version, is_eager=True, help="Show the version and exit."
         ),
     ] = False,
 ) -> None:
-    """Those that stand before the name of a command."""
+    """Declare the options that precede the subcommand."""

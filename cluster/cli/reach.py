@@ -1,4 +1,6 @@
-"""Says at once why a server cannot be reached. gRPC tries for ten seconds, and tells less."""
+"""Diagnoses an unreachable server quickly. gRPC would retry for ten seconds and report less
+detail.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +12,17 @@ from mailraft.wire.credentials import AnyCredentials
 from mailraft.wire.errors import FailedPreconditionError
 from mailraft.wire.greeting import WrongServerError, greet
 
-# A server that restarts is back within this.
+# How long to retry a connection. This is long enough for a server to restart.
 CONNECT_S = 2.0
 PAUSE_S = 0.1
-_HINT = "is this the address of a router or node, and does it run?"
+_HINT = "check that a router or node is running at this address"
 
 
 def check(address: str, credentials: AnyCredentials) -> None:
-    """Raises UnreachableError or CertificateError; a server that is only slow passes."""
+    """Check that a mailraft server accepts connections at the address with these credentials.
+
+    Raises UnreachableError or CertificateError otherwise. A server that is merely slow passes.
+    """
     end_s = time.monotonic() + CONNECT_S
     while True:
         try:
@@ -29,10 +34,10 @@ def check(address: str, credentials: AnyCredentials) -> None:
             hint = "check --server, --certs and --insecure"
             raise UnreachableError(error.message, hint) from None
         except FailedPreconditionError as error:
-            hint = "make certificates again: mailraft certs rotate"
+            hint = "renew the certificates: mailraft certs rotate"
             raise CertificateError(error.message, hint) from None
         except OSError as error:
-            if error.filename is not None:  # a certificate cannot be read
+            if error.filename is not None:  # A certificate file cannot be read.
                 raise
             if time.monotonic() + PAUSE_S > end_s or isinstance(error, socket.gaierror):
                 raise _unreachable(address, error) from None
@@ -41,6 +46,6 @@ def check(address: str, credentials: AnyCredentials) -> None:
 
 def _unreachable(address: str, error: OSError) -> UnreachableError:
     if isinstance(error, ConnectionRefusedError):
-        return UnreachableError(f"nobody listens at {address}", _HINT)
-    why = error.strerror or "it hangs up"
+        return UnreachableError(f"connection to {address} refused", _HINT)
+    why = error.strerror or "the server closed the connection"
     return UnreachableError(f"{address} cannot be reached: {why}", _HINT)

@@ -1,4 +1,4 @@
-"""A command at work on a cluster: how it connects, answers, and waits for a job."""
+"""The shared context of CLI commands: connecting to a cluster, printing and waiting for jobs."""
 
 from __future__ import annotations
 
@@ -35,24 +35,26 @@ JOB_DEADLINE_S = 3600.0
 
 
 def shard_number(text: str) -> int:
-    """As tables have it (s17, meta), or the number alone."""
+    """Parse a shard argument: "s17", "17" or "meta"."""
     digits = "0" if text == "meta" else text.removeprefix("s")
     if not (digits.isascii() and digits.isdecimal() and len(digits) < 10):
-        raise typer.BadParameter(f"{text!r} is no shard: give s17, 17 or meta")
+        raise typer.BadParameter(f"{text!r} is not a shard: use s17, 17 or meta")
     return int(digits)
 
 
-NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Its name or number.")]
+NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Node name or number.")]
 ShardArgument = Annotated[
     int,
-    typer.Argument(metavar="SHARD", parser=shard_number, help="For example s17, or meta."),
+    typer.Argument(
+        metavar="SHARD", parser=shard_number, help="Shard name, for example s17 or meta."
+    ),
 ]
 DryRunOption = Annotated[
-    bool, typer.Option("--dry-run", help="Show what would happen, and change nothing.")
+    bool, typer.Option("--dry-run", help="Show what would happen, without changing anything.")
 ]
 YesOption = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 NoWaitOption = Annotated[
-    bool, typer.Option("--no-wait", help="Print the id of the job, and do not wait for it.")
+    bool, typer.Option("--no-wait", help="Print the job ID and exit without waiting for the job.")
 ]
 TimeoutOption = Annotated[
     float,
@@ -63,9 +65,10 @@ P = ParamSpec("P")
 
 
 class Session:
-    """One command at work. It connects once it needs a cluster: what else is wrong is told first.
+    """The connection and output context of one CLI command.
 
-    role: whose certificate it shows, unless --certs names one.
+    It connects lazily, so that invalid arguments are reported before connection errors. `role`
+    names the certificate to present, unless --certs specifies one.
     """
 
     def __init__(
@@ -81,12 +84,18 @@ class Session:
 
     @cached_property
     def connection(self) -> Connection:
-        """Raises ClusterError if there is nothing to connect to, or with."""
+        """The server address and certificate to use.
+
+        Raises ClusterError if either cannot be found.
+        """
         return self._find()
 
     @cached_property
     def reached(self) -> Connection:
-        """The same, once a server answers there. Raises ClusterError if none does."""
+        """The connection settings, after checking that the server is reachable.
+
+        Raises ClusterError if it is not.
+        """
         reach.check(self.connection.target, self.connection.credentials)
         return self.connection
 
@@ -98,7 +107,10 @@ class Session:
 
     @cached_property
     def admin_client(self) -> AsyncClient:
-        """A client with the operator's certificate. Raises ClusterError if there is none."""
+        """A client with the admin certificate.
+
+        Raises ClusterError if that certificate is missing.
+        """
         made = self._find_admin().client()
         self._opened.push_async_exit(made)
         return made
@@ -112,28 +124,34 @@ class Session:
         return made
 
     async def status(self) -> ClusterStatus:
-        """As the leader of the meta group tells it."""
+        """Fetch the cluster status from the leader of the meta group."""
         from mailraft.cluster.ops.status import ClusterStatus
 
         return ClusterStatus(await self.operator.status())
 
     def tell(self, line: str, described: object, *, dry: bool = False) -> None:
-        """The answer: one line, or one JSON document."""
+        """Print the command's result as one line of text or as one JSON document."""
         tell(self.output, line, described, dry=dry)
 
     def table(self, headers: tuple[str, ...], rows: list[tuple[object, ...]]) -> None:
-        """Below the line, for people only."""
+        """Print a table below the result line. Nothing is printed in JSON mode or without rows."""
         if self.output is Output.TABLE and rows:
             typer.echo()
             emit(self.output, None, headers, rows)
 
     def confirm(self, question: str, *, yes: bool) -> None:
-        """Raises NotConfirmedError. Without a terminal there is nobody to ask: no."""
+        """Ask the user for confirmation unless `yes` is set.
+
+        Raises NotConfirmedError if the user declines or standard input is not a terminal.
+        """
         if not yes and not (sys.stdin.isatty() and typer.confirm(question, err=True)):
-            raise NotConfirmedError("nothing was done", "add --yes to go on without a question")
+            raise NotConfirmedError("nothing was done", "add --yes to proceed without confirmation")
 
     async def begun(self, begin: Awaitable[job_pb2.Job], spec: job_pb2.JobSpec) -> job_pb2.Job:
-        """The job that `begin` begins; the one that does the same already, if there is one."""
+        """Await `start` and return the job that it created.
+
+        If an identical job is already running, return that job instead.
+        """
         from mailraft.wire import errors
 
         try:
@@ -145,7 +163,10 @@ class Session:
             raise
 
     async def ended(self, job: job_pb2.Job, what: str, timeout_s: float) -> job_pb2.Job:
-        """Wait for a job to succeed, showing how it goes. Leaves with an error if it does not."""
+        """Wait for a job while displaying its progress.
+
+        Exit with an error if it does not succeed.
+        """
         from mailraft.v1 import job_pb2
 
         now = job
@@ -156,15 +177,15 @@ class Session:
                     shown.at(at.steps_done, at.steps_total, now.activity)
         except asyncio.CancelledError:
             typer.echo(
-                f"\njob {job.id} goes on: `mailraft job show {job.id}` tells how it does, "
-                f"`mailraft job cancel {job.id}` stops it",
+                f"\njob {job.id} continues in the cluster: `mailraft job show {job.id}` "
+                f"shows its progress, `mailraft job cancel {job.id}` stops it",
                 err=True,
             )
             raise
         if now.state != job_pb2.JOB_STATE_SUCCEEDED:
             how = job_pb2.JobState.Name(now.state).removeprefix("JOB_STATE_").lower()
             why = now.error.message or now.activity
-            message = f"job {job.id} ({what}) was {how}" + (f": {why}" if why else "")
+            message = f"job {job.id} ({what}) ended as {how}" + (f": {why}" if why else "")
             hint = f"see: mailraft job show {job.id}"
             fail(self.output, f"JOB_{how.upper()}", message, hint, ExitCode.FAILED)
         return now
@@ -174,7 +195,10 @@ Work = Callable[Concatenate[Session, P], Awaitable[None]]
 
 
 def _command(role: str, work: Work[P]) -> Callable[..., None]:
-    """A command of `work`, which gets a Session first, with the options of every such command."""
+    """Wrap an async function whose first parameter is a Session as a typer command.
+
+    The command gains the common options --server, --certs, --insecure and --output.
+    """
 
     def command(
         *, server: str | None, certs: Path | None, insecure: bool, output: Output, **own: Any
@@ -200,7 +224,7 @@ def _command(role: str, work: Work[P]) -> Callable[..., None]:
         name: kind for name, (kind, _) in common.items()
     }
     del kinds[session.name]
-    # What typer makes options of.
+    # Typer derives the command's options from these attributes.
     command.__name__, command.__doc__, command.__annotations__ = work.__name__, work.__doc__, kinds
     defaults = {each.name: each.default for each in own} | {
         name: default for name, (_, default) in common.items()
@@ -217,10 +241,10 @@ def _command(role: str, work: Work[P]) -> Callable[..., None]:
 
 
 def admin_command(work: Work[P]) -> Callable[..., None]:
-    """One that operates the cluster."""
+    """Turn an async function into a CLI command that connects with the admin certificate."""
     return _command("admin", work)
 
 
 def client_command(work: Work[P]) -> Callable[..., None]:
-    """One that uses mail."""
+    """Turn an async function into a CLI command that connects with the client certificate."""
     return _command("client", work)

@@ -1,1 +1,1 @@
-"""What every process of mailraft has: settings, logs, probes; and how it is put together."""
+"""The parts common to every mailraft process: settings, logging, probes and startup."""

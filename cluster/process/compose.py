@@ -1,6 +1,7 @@
-"""The composition root: builds the process that settings describe, and runs it until a signal.
+"""The composition root: builds a node, router or gateway from its settings and runs it.
 
-A process stops cleanly (exit 0) on SIGTERM, SIGINT and SIGHUP, within a bounded time.
+On SIGTERM, SIGINT or SIGHUP, the process shuts down cleanly within a bounded time and exits with
+status 0.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from mailraft.router.server.service import RouterServer
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-# Beyond the grace of its calls, for what a process does at its end (the last flush).
+# Time allowed for final work, such as the last flush, after the grace period for calls.
 STOP_MARGIN_S = 5.0
 LOG_KEY_BYTES_MIN, LOG_KEY_BYTES_NEW = 16, 32
 
@@ -45,24 +46,26 @@ log = structlog.get_logger(__name__)
 
 
 class Server(Protocol):
-    """What both kinds of process offer to the composition root."""
+    """The interface through which the composition root runs a node, a router or a gateway."""
 
     @property
     def failed(self) -> asyncio.Future[None]:
-        """Done with the reason when the process cannot go on."""
+        """A future that completes with an exception when the process cannot continue."""
 
     def checks(self) -> Mapping[str, str]:
-        """While it serves: what must hold so that it can answer, and why it does not; empty: ok."""
+        """Return the readiness checks by name: "" if a check passes, otherwise the reason."""
 
     async def start(self) -> str:
-        """Serve; returns the address. Raises OSError when the port is taken."""
+        """Start serving and return the listen address. Raises OSError if the port is in use."""
 
     async def stop(self, grace_s: float) -> None:
-        """End calls within grace_s, then everything else, in order."""
+        """Give running calls `grace_s` seconds to finish, then shut down all components in
+        order.
+        """
 
 
 def run_node(settings: NodeSettings) -> int:
-    """Run one storage node until it is told to stop; returns the exit status."""
+    """Run a storage node until it receives a stop signal, and return the exit status."""
     key = _configure_logs(settings, process="node", node=settings.node)
     from mailraft.node.common.interfaces import LogCorruptError
     from mailraft.node.engine.errors import EngineError
@@ -72,23 +75,23 @@ def run_node(settings: NodeSettings) -> int:
 
 
 def run_router(settings: RouterSettings) -> int:
-    """Run one router until it is told to stop; returns the exit status."""
+    """Run a router until it receives a stop signal, and return the exit status."""
     _configure_logs(settings, process="router")
     return _run(_serve(lambda: _Router(settings), settings))
 
 
 def run_gateway(settings: GatewaySettings) -> int:
-    """Run one gateway until it is told to stop; returns the exit status."""
+    """Run a gateway until it receives a stop signal, and return the exit status."""
     key = _configure_logs(settings, process="gateway")
     from mailraft.cluster.process.gateway import GatewayProcess
 
     certificate = gateway_certificate(settings)
-    credentials_of(settings, certificate)  # names what is missing
+    credentials_of(settings, certificate)  # Fail early with the name of any missing file.
     return _run(_serve(lambda: GatewayProcess(settings, certificate, key), settings))
 
 
 def _configure_logs(settings: ProcessSettings, **context: str | int) -> bytes:
-    """The key of the hash that stands for an account."""
+    """Configure logging and return the key with which account names are hashed in logs."""
     level, log_format = settings.log_level, settings.log_format
     file = settings.log_key_file
     key = secrets.token_bytes(LOG_KEY_BYTES_NEW) if file is None else log_key(file)
@@ -97,29 +100,29 @@ def _configure_logs(settings: ProcessSettings, **context: str | int) -> bytes:
 
 
 def log_key(path: Path) -> bytes:
-    """Of the hash that stands for an account in log lines. Raises SettingsError."""
+    """Read the key with which account names are hashed in logs. Raises SettingsError."""
     try:
         key = path.read_bytes().strip()
     except OSError as error:
         raise SettingsError(f"bad setting log_key_file: {path}: {error.strerror}") from error
     if len(key) < LOG_KEY_BYTES_MIN:
         raise SettingsError(
-            f"bad setting log_key_file: {path} has less than {LOG_KEY_BYTES_MIN} bytes"
+            f"bad setting log_key_file: {path} is shorter than {LOG_KEY_BYTES_MIN} bytes"
         )
     return key
 
 
 def credentials_of(settings: ProcessSettings, default_name: str) -> AnyCredentials:
-    """This process' TLS identity. Raises SettingsError or CertificateError."""
+    """Load the TLS credentials of this process. Raises SettingsError or CertificateError."""
     if settings.insecure:
         return Insecure()
     folder, name = settings.certs_folder, settings.certificate or default_name
-    assert folder is not None  # the settings are checked
+    assert folder is not None  # Guaranteed by the validation of the settings.
     for file in ("ca.pem", f"{name}.pem", f"{name}.key"):
         if not (folder / file).is_file():
             raise SettingsError(
-                f"bad setting certs_folder: {folder / file} is not there",
-                f"make it: mailraft certs init --dir {folder}",
+                f"bad setting certs_folder: {folder / file} does not exist",
+                f"create it: mailraft certs init --dir {folder}",
             )
     authority.check(folder, name)
     return Credentials(folder, name)
@@ -128,7 +131,8 @@ def credentials_of(settings: ProcessSettings, default_name: str) -> AnyCredentia
 def gateway_certificate(settings: GatewaySettings) -> str:
     """Return the name of the certificate that a gateway presents to the cluster.
 
-    Installations from before the gateway role have only `client`, and keep using it.
+    Installations that predate the gateway role have only the `client` certificate, and keep using
+    it.
     """
     if settings.certificate or settings.insecure or settings.certs_folder is None:
         return settings.certificate or "gateway"
@@ -138,7 +142,7 @@ def gateway_certificate(settings: GatewaySettings) -> str:
 
 
 def caller_limits(settings: ServerSettings) -> CallerLimits:
-    """What each caller may take."""
+    """Build the per-caller rate and concurrency limits from the settings."""
     return CallerLimits(
         calls_per_s=settings.caller_calls_per_s,
         recipients_per_s=settings.caller_recipients_per_s,
@@ -158,9 +162,9 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> Server:
     if not settings.native_core:
         core.why_not = "native_core is off"
     if core.why_not:
-        log.info("runs without the native core", core=core.name, reason=core.why_not)
+        log.info("running without the native core", core=core.name, reason=core.why_not)
     else:
-        log.info("runs the native core", core=core.name)
+        log.info("running with the native core", core=core.name)
     options = NodeOptions(
         data_dir=settings.data_dir,
         listen_address=settings.listen_address,
@@ -183,7 +187,7 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> Server:
 
 
 class _Router:
-    """A router as a Server."""
+    """Adapts a router to the ManagedServer interface."""
 
     def __init__(self, settings: RouterSettings) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -226,7 +230,11 @@ async def _serve(
     settings: ProcessSettings,
     refusals: tuple[type[Exception], ...] = (OSError,),
 ) -> int:
-    """Run until told. `refusals` of start() are expected: they become a line, not a traceback."""
+    """Build and run a server until a stop signal or a failure, and return the exit status.
+
+    Exceptions of the types in `expected_errors` during startup are reported as one line, without a
+    traceback.
+    """
     server = build()
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -235,13 +243,14 @@ async def _serve(
     serving = False
 
     def checks() -> Mapping[str, str]:
-        return server.checks() if serving else {"serving": "it starts or stops"}
+        return server.checks() if serving else {"serving": "the process is starting or stopping"}
 
     async with _probes(settings, checks), _traced(settings):
         try:
             address = await server.start()
         except CannotListenError as error:
-            address = cast("ServerSettings", settings).listen_address  # others have no such port
+            # Only nodes and routers have a gRPC port.
+            address = cast("ServerSettings", settings).listen_address
             raise _cannot_listen("listen_address", address) from error
         except refusals as error:
             raise ClusterError(f"cannot start: {error} ({type(error).__name__})") from error
@@ -260,9 +269,10 @@ async def _serve(
 
 
 def _shorten_collections() -> None:
-    """A full collection stops the event loop. Let it pass over what was loaded at the start.
+    """Freeze the objects loaded at startup, so that garbage collections block the loop less.
 
-    Collections stay as frequent: they count objects, and a refused request of 4 MiB is only a few.
+    The collection thresholds stay unchanged. They count objects, and a rejected 4 MiB request
+    consists of only a few, so rarer collections would hold a lot of memory.
     """
     gc.collect()
     gc.freeze()
@@ -270,7 +280,7 @@ def _shorten_collections() -> None:
 
 @asynccontextmanager
 async def _traced(settings: ProcessSettings) -> AsyncIterator[None]:
-    """Traces go to their collector, if the settings name one."""
+    """Export traces to the collector for the duration of the block, if one is configured."""
     if settings.trace_address is None:
         yield
         return
@@ -278,7 +288,7 @@ async def _traced(settings: ProcessSettings) -> AsyncIterator[None]:
         from mailraft.cluster.process import traces
     except ImportError as error:
         raise SettingsError(
-            f"bad setting trace_address: needs mailraft[tracing] ({error})"
+            f"bad setting trace_address: tracing requires mailraft[tracing] ({error})"
         ) from None
     kind = "gateway" if isinstance(settings, GatewaySettings) else "router"
     service = f"mailraft-{getattr(settings, 'node', kind)}"
@@ -295,7 +305,7 @@ async def _traced(settings: ProcessSettings) -> AsyncIterator[None]:
 async def _probes(
     settings: ProcessSettings, checks: Callable[[], Mapping[str, str]]
 ) -> AsyncIterator[None]:
-    """The second port, if the settings want it."""
+    """Serve metrics and health probes during the block, if `metrics_address` is set."""
     address = settings.metrics_address
     if address is None:
         yield
@@ -320,7 +330,7 @@ async def _probes(
 async def _stop_or_failure(
     stop: asyncio.Event, failed: asyncio.Future[None]
 ) -> BaseException | None:
-    """Wait for a signal, or for the reason why the process cannot go on."""
+    """Wait for a stop signal or a failure. Return the failure, or None after a signal."""
     waiting = asyncio.ensure_future(stop.wait())
     await asyncio.wait((waiting, failed), return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()
@@ -333,7 +343,7 @@ async def _stop(server: Server, settings: ProcessSettings) -> bool:
         async with asyncio.timeout(settings.stop_grace_s + STOP_MARGIN_S):
             await server.stop(settings.stop_grace_s)
     except TimeoutError:
-        log.warning("did not stop in time")
+        log.warning("shutdown timed out")
         return False
     log.info("stopped")
     return True
@@ -341,7 +351,7 @@ async def _stop(server: Server, settings: ProcessSettings) -> bool:
 
 def _cannot_listen(name: str, address: str, why: str | None = None) -> ListenError:
     why = why or "the port is in use, or this host does not have the address"
-    return ListenError(f"{name}: cannot listen at {address}: {why}")
+    return ListenError(f"{name}: cannot listen on {address}: {why}")
 
 
 def _run(main: Coroutine[Any, Any, int]) -> int:

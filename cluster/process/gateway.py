@@ -1,4 +1,4 @@
-"""A gateway as its settings describe it."""
+"""Builds the IMAP and LMTP gateway process from its settings."""
 
 from __future__ import annotations
 
@@ -16,13 +16,17 @@ from mailraft.wire.server.access import Decision
 from mailraft.wire.server.audit import AuditLog
 from mailraft.wire.server.observed import pseudonym
 
-# Mail programs wait for a minute and more, and show an error to a person: sit out an election.
+# Mail clients wait a minute or more and show errors to the user, so this outlasts a leader
+# election.
 DEADLINE_S = 20.0
 _REFUSED = {"ok": "", "wrong": "wrong name or password", "limited": "too many wrong passwords"}
 
 
 class GatewayProcess:
-    """Implements compose.Server. log_key: of the hash that stands for an account in the log."""
+    """The gateway as a compose.ManagedServer.
+
+    `log_key` is the key with which account names are hashed in logs.
+    """
 
     def __init__(self, settings: GatewaySettings, certificate: str, log_key: bytes) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -61,7 +65,7 @@ class GatewayProcess:
         return self._gateway.checks()
 
     async def start(self) -> str:
-        # A shell allows 1,024 open files unless one asks for more.
+        # A shell's default soft limit of 1,024 open files is too low for many connections.
         allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
         if allowed < most:
             resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -80,12 +84,15 @@ class GatewayProcess:
 
 
 def tls_of(settings: GatewaySettings) -> ServerTls | None:
-    """What mail programs see. Raises SettingsError."""
+    """Load the TLS certificate for mail clients, or return None if none is configured.
+
+    Raises SettingsError if the certificate or key cannot be loaded.
+    """
     if settings.tls_certificate is None or settings.tls_key is None:
         return None
     try:
         return ServerTls(settings.tls_certificate, settings.tls_key)
-    except OSError as error:  # ssl's too
+    except OSError as error:  # This includes ssl.SSLError.
         raise SettingsError(
             f"bad setting tls_certificate: {settings.tls_certificate} with the key "
             f"{settings.tls_key}: {error}"

@@ -1,4 +1,4 @@
-"""How much a process logs."""
+"""The log levels of a mailraft process."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import enum
 
 
 class LogLevel(enum.StrEnum):
-    """The least that is logged."""
+    """The minimum severity of the messages that are logged."""
 
     DEBUG = "debug"
     INFO = "info"
@@ -15,6 +15,6 @@ class LogLevel(enum.StrEnum):
 
     @classmethod
     def _missing_(cls, value: object) -> LogLevel | None:
-        """In any case: Python's own levels are in capitals."""
+        """Match level names case-insensitively, because Python's own names are in upper case."""
         lower = value.lower() if isinstance(value, str) else None
         return next((each for each in cls if each.value == lower), None)

@@ -1,4 +1,4 @@
-"""Logging of a process: structlog for ours, and the same form for what libraries log."""
+"""Configures structlog for a process, and gives the logs of libraries the same format."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from mailraft.cluster.process.log_level import LogLevel
 from mailraft.cluster.process.settings import LogFormat, Room
 from mailraft.wire.server import observed
 
-# Without the values of variables, which structlog would add: they may be somebody's mail.
+# Tracebacks omit local variables, which structlog includes by default, because they may contain
+# mail.
 _TRACEBACKS = structlog.processors.ExceptionRenderer(
     structlog.tracebacks.ExceptionDictTransformer(show_locals=False)
 )
@@ -30,15 +31,17 @@ def configure(
     account_key: bytes | None = None,
     context: Mapping[str, str | int] = MappingProxyType({}),
 ) -> None:
-    """Set up logging once at the start of a process.
+    """Configure logging.
+
+    Call this once at the start of a process.
 
     Args:
-        level: the least that is logged.
-        log_format: auto is readable lines on a terminal and one JSON object a line elsewhere.
-        levels: of rooms that log more or less than `level`.
-        stream: default: standard error.
-        account_key: of the hash that stands for an account; default: a new one.
-        context: put into every line (node, shard, ...).
+        level: The minimum severity to log.
+        log_format: "auto" selects readable lines on a terminal and JSON lines elsewhere.
+        levels: Log levels for components that differ from `level`.
+        stream: The output stream; standard error by default.
+        account_key: The key with which account names are hashed; random by default.
+        context: Fields that are added to every line, such as the node number.
     """
     stream = sys.stderr if stream is None else stream
     on_terminal = log_format == "console" or (log_format == "auto" and stream.isatty())
@@ -82,7 +85,7 @@ def configure(
 
 
 class _CallIds:
-    """What is logged while a call is served says which one that was."""
+    """A structlog processor that adds the identifiers of the current RPC to each log line."""
 
     def __init__(self, account_key: bytes) -> None:
         self._account_key = account_key

@@ -1,6 +1,7 @@
-"""Checks what a process needs to start, without a start: files, certificates, folders, addresses.
+"""Checks the files, certificates, directories and addresses of a process without starting it.
 
-Nothing is written, no port is taken, and a process that runs on these settings is not disturbed.
+The checks write nothing, do not bind the configured ports, and do not disturb a process that is
+running with the same settings.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import TARGET_NAME, Credentials
 from mailraft.wire.server.access import Role
 
-# In the environment of who uses the command line.
+# MAILRAFT_* variables that configure the CLI rather than a server process.
 OF_COMMANDS = {"server", "certs"}
 # systemd creates this directory only while the gateway's unit runs (RuntimeDirectory).
 RUNTIME_DIRECTORY = Path("/run/mailraft")
@@ -42,10 +43,10 @@ SOCKET_PATH_MAX_BYTES = 107  # sun_path without its terminating NUL
 
 
 def check(settings: ProcessSettings) -> None:
-    """Raise SettingsError with the first setting that a start would fail for, or be useless with.
+    """Raise SettingsError for the first setting that would make the process fail or be unusable.
 
-    The settings themselves are checked by `settings.load`. Not seen: a port that is taken, a data
-    folder that another process has open or that belongs to another node.
+    `settings.load` validates the values themselves. This function does not detect a port that is in
+    use, or a data directory that another process has open or that belongs to another node.
     """
     identity = "client"
     if isinstance(settings, ServerSettings):
@@ -72,18 +73,19 @@ def check(settings: ProcessSettings) -> None:
 
 
 def doubts(settings: ProcessSettings) -> list[str]:
-    """What a start does not mind, and an operator may not have meant."""
+    """Return warnings about settings that allow the process to start but are probably mistakes."""
     found = [
-        f"{ENV_PREFIX}{name.upper()} in the environment is no setting of this process: ignored"
+        f"the environment variable {ENV_PREFIX}{name.upper()} is not a setting of this "
+        "process and is ignored"
         for name in sorted(environment() - type(settings).model_fields.keys() - OF_COMMANDS)
     ]
     if isinstance(settings, GatewaySettings) and settings.certs_folder and not settings.insecure:
         name = compose.gateway_certificate(settings)
         if authority.role_in(settings.certs_folder, name) is not Role.GATEWAY:
             found.append(
-                f"{name}.pem does not have the gateway role, which cannot set passwords or delete "
-                "accounts: create such a certificate with `mailraft certs issue gateway --role "
-                "gateway`"
+                f"{name}.pem does not have the gateway role (which, for safety, cannot set "
+                "passwords or delete accounts): create a certificate with `mailraft certs "
+                "issue gateway --role gateway`"
             )
     if isinstance(settings, NodeSettings):
         _, port = split_address(settings.listen_address)
@@ -91,13 +93,17 @@ def doubts(settings: ProcessSettings) -> list[str]:
         (known_address,) = (each.address for each in nodes if each.id == settings.node)
         if split_address(known_address)[1] != port:
             found.append(
-                f"listen_address has port {port}, and others call this node at {known_address}"
+                f"listen_address has port {port}, but the cluster map lists this node at "
+                f"{known_address}"
             )
     return found
 
 
 def _newest_map(settings: ServerSettings) -> cluster_pb2.ClusterMap:
-    """The map that a start would go by: for a node its own copy, once it has one."""
+    """Return the cluster map that the process would start with.
+
+    A node prefers the copy in its data directory, if there is one.
+    """
     with _blamed("map_file"):
         first = mapfile.load(settings.map_file)
     if not isinstance(settings, NodeSettings):
@@ -109,7 +115,7 @@ def _newest_map(settings: ServerSettings) -> cluster_pb2.ClusterMap:
 
 @contextmanager
 def _blamed(name: str) -> Iterator[None]:
-    """Failures inside are told as those of the setting `name`, which led to them."""
+    """Report errors in the block as a SettingsError for the setting `name`."""
     try:
         yield
     except ClusterError as error:
@@ -121,12 +127,14 @@ def _blamed(name: str) -> Iterator[None]:
 
 
 def _check_certificate(credentials: Credentials, identity: str) -> None:
-    """It is valid today, was signed by ca.pem, and names what peers and clients look for: of a node
-    its very identity (node.identity), of whoever serves TARGET_NAME.
+    """Check that a certificate is currently valid, is signed by ca.pem and has the right names.
+
+    A node's certificate must have the node's identity as its common name, and every server
+    certificate must include TARGET_NAME.
     """
     folder = Path(credentials.folder)
     path, authority_path = folder / f"{credentials.name}.pem", folder / "ca.pem"
-    # Behind the certificate its intermediate ones may follow, and ca.pem may hold several.
+    # The certificate file may include intermediates, and ca.pem may hold several authorities.
     chain, authorities = (
         x509.load_pem_x509_certificates(each.read_bytes()) for each in (path, authority_path)
     )
@@ -142,15 +150,19 @@ def _check_certificate(credentials: Credentials, identity: str) -> None:
     names = [str(each.value) for each in certificate.subject if each.oid == NameOID.COMMON_NAME]
     if identity.startswith("node-") and names != [identity]:
         whose = ", ".join(names) or "nobody"
-        raise SettingsError(f"{path} is the certificate of {whose}, and peers expect {identity}")
+        raise SettingsError(f"{path} is the certificate of {whose}, but peers expect {identity}")
     if identity != "client" and TARGET_NAME not in _dns_names(certificate):
-        raise SettingsError(f"{path} does not name {TARGET_NAME!r}, which callers look for")
+        raise SettingsError(
+            f"{path} does not include the name {TARGET_NAME!r}, which clients verify"
+        )
 
 
 def _check_days(certificate: x509.Certificate, path: Path) -> None:
     first, last = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     if not first <= dt.datetime.now(dt.UTC) <= last:
-        raise SettingsError(f"{path} is valid from {first:%Y-%m-%d} to {last:%Y-%m-%d}, not now")
+        raise SettingsError(
+            f"{path} is not currently valid: it is valid from {first:%Y-%m-%d} to {last:%Y-%m-%d}"
+        )
 
 
 def _is_signed(issued: x509.Certificate, issuer: x509.Certificate) -> bool:
@@ -170,12 +182,12 @@ def _dns_names(certificate: x509.Certificate) -> list[str]:
 
 
 def _check_writable(name: str, folder: Path) -> None:
-    """What is there of the path is a folder in which the rest can be made."""
+    """Raise SettingsError unless the directory is writable or can be created."""
     there = next(each for each in (folder, *folder.absolute().parents) if each.exists())
     if not there.is_dir():
-        raise SettingsError(f"bad setting {name}: {there} is no folder")
+        raise SettingsError(f"bad setting {name}: {there} is not a directory")
     if not os.access(there, os.W_OK | os.X_OK):
-        raise SettingsError(f"bad setting {name}: {there} is not writable for this user")
+        raise SettingsError(f"bad setting {name}: {there} is not writable by this user")
 
 
 def _check_socket_path(name: str, path: Path) -> None:
@@ -194,7 +206,7 @@ def _check_socket_path(name: str, path: Path) -> None:
 
 
 def _check_addresses(settings: ProcessSettings) -> None:
-    """They are this machine's, and not one and the same."""
+    """Check that the listen addresses are distinct and belong to this machine."""
     named = {name for name in type(settings).model_fields if name.endswith("_address")}
     addresses: dict[str, str] = {}
     for name in sorted(named - {"trace_address"}):
@@ -213,9 +225,10 @@ def _check_addresses(settings: ProcessSettings) -> None:
             family, kind, protocol, _, found = socket.getaddrinfo(
                 host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
             )[0]
-            # Any free port: the one that is set may be in use by the very process that is meant.
+            # Bind a free port, because the process that is being checked may be using the
+            # configured one.
             with socket.socket(family, kind, protocol) as probe:
                 probe.bind(found)
         except OSError as error:
-            why = f"{host} is no address of this machine: {error.strerror}"
+            why = f"{host} is not an address of this machine: {error.strerror}"
             raise SettingsError(f"bad setting {name}: {why}") from error

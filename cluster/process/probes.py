@@ -1,7 +1,7 @@
-"""The second port of a process: /metrics (Prometheus), /livez and /readyz.
+"""The monitoring endpoint of a process: /metrics (Prometheus), /livez and /readyz.
 
-It tells numbers and nothing of anybody's mail. On loopback it speaks plain HTTP; elsewhere HTTPS,
-to whoever shows a certificate of the cluster's authority.
+It exposes no mail data. It uses plain HTTP on loopback addresses. On other addresses it uses HTTPS
+and requires a client certificate from the cluster's authority.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ CONNECTIONS_MAX = 32
 TEXT = "text/plain; charset=utf-8"
 
 
-# What is looked at, and why it does not hold; empty: it does.
+# Readiness checks by name: "" if a check passes, otherwise the reason for its failure.
 Checks = Mapping[str, str]
 
 
 class Probes:
-    """Answers GET on three paths; every connection carries one request.
+    """An HTTP server for /metrics, /livez and /readyz that handles one request per connection.
 
-    Ready is who passes all checks; `?verbose` lists them.
+    The process is ready if all checks pass. /readyz?verbose lists the checks.
     """
 
     def __init__(self, checks: Callable[[], Checks]) -> None:
@@ -38,8 +38,10 @@ class Probes:
         self._open = 0
 
     async def start(self, address: str, credentials: AnyCredentials) -> None:
-        """Listen. Raises OSError when the port is taken, InsecureAddressError where it would be in
-        plain text for others.
+        """Start listening on the address.
+
+        Raises OSError if the port is in use, or InsecureAddressError if a non-loopback address
+        would be served without TLS.
         """
         host, port = split_address(address)
         session = None
@@ -58,7 +60,7 @@ class Probes:
 
     @property
     def port(self) -> int:
-        """Where it listens, also when the address said port 0."""
+        """The port that the server listens on, which is useful if port 0 was requested."""
         assert self._server is not None
         port: int = self._server.sockets[0].getsockname()[1]
         return port
@@ -77,7 +79,7 @@ class Probes:
                     writer.write(self._answer(head))
                     await writer.drain()
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            pass  # whoever asked went away, or does not speak HTTP
+            pass  # The client disconnected or does not speak HTTP.
         finally:
             self._open -= 1
             writer.close()
@@ -86,7 +88,7 @@ class Probes:
         method, _, rest = head.partition(b" ")
         path, _, query = rest.partition(b" ")[0].partition(b"?")
         if method not in (b"GET", b"HEAD"):
-            return _response("405 Method Not Allowed", b"only GET\n")
+            return _response("405 Method Not Allowed", b"only GET and HEAD are supported\n")
         match path:
             case b"/metrics":
                 return _response("200 OK", generate_latest(), CONTENT_TYPE_LATEST)
@@ -99,8 +101,10 @@ class Probes:
 
 
 def _following(credentials: Credentials) -> ssl.SSLContext:
-    """Mutual TLS by the files as they are at each connection; while they are being changed, as they
-    were before.
+    """Create a mutual TLS context that reloads the certificate files when they change.
+
+    The files are checked on each connection. While they are only partly replaced, the previous
+    certificates stay in use.
     """
     stamp, current = credentials.stamp(), _context(credentials)
 
@@ -108,7 +112,7 @@ def _following(credentials: Credentials) -> ssl.SSLContext:
         nonlocal stamp, current
         found = credentials.stamp()
         if found and found != stamp:
-            with suppress(OSError, ssl.SSLError):  # half of them are written
+            with suppress(OSError, ssl.SSLError):  # The files are only partly written.
                 current, stamp = _context(credentials), found
         session.context = current
 

@@ -1,4 +1,4 @@
-"""mailraft debug bundle: what support needs to see, in one archive."""
+"""The `mailraft debug bundle` command, which collects diagnostic data into one archive."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from mailraft.cluster.errors import ClusterError, SettingsError
 if TYPE_CHECKING:
     from mailraft.cluster.ops.bundle import Bundle
 
-app = typer.Typer(help="For support: bundle.", no_args_is_help=True, rich_markup_mode=None)
+app = typer.Typer(
+    help="Collect diagnostic data for support: bundle.", no_args_is_help=True, rich_markup_mode=None
+)
 ASK_S_MAX = 10.0
 JOBS_MAX = 200
 
@@ -29,7 +31,7 @@ async def bundle(
         Path | None,
         typer.Argument(
             metavar="[FILE]",
-            help="The new archive, .tar.gz. Default: named by the time.",
+            help="The archive to create (.tar.gz). Default: a name with the current time.",
             show_default=False,
         ),
     ] = None,
@@ -37,7 +39,7 @@ async def bundle(
         bool,
         typer.Option(
             "--redact/--no-redact",
-            help="Leave out addresses of people and machines, callers, and texts of exceptions.",
+            help="Remove email addresses, host addresses, caller names and exception messages.",
         ),
     ] = True,
     config: Annotated[
@@ -45,8 +47,8 @@ async def bundle(
         typer.Option(
             "--config",
             metavar="FILE",
-            help="Settings of a process, to include them, its audit log and its metrics; may be "
-            "repeated. Default: those of the cluster in ./.mailraft.",
+            help="Configuration file of a process whose settings, audit log and metrics to "
+            "include; may be repeated. Default: those of the cluster in ./.mailraft.",
             show_default=False,
         ),
     ] = None,
@@ -55,8 +57,8 @@ async def bundle(
         typer.Option(
             "--log",
             metavar="FILE",
-            help="A log of a process, to include its end and its slow calls; may be repeated. "
-            "Default: those of the cluster in ./.mailraft.",
+            help="Log file of a process whose last lines and slow calls to include; may be "
+            "repeated. Default: those of the cluster in ./.mailraft.",
             show_default=False,
         ),
     ] = None,
@@ -64,10 +66,10 @@ async def bundle(
 ) -> None:
     """Collect status, settings, metrics and logs into one archive.
 
-    Versions, jobs and audit logs too. It never holds keys, certificates, mail or names of accounts.
-    It works also while the cluster does not serve: missing.json names what could not be read.
-    `journalctl -u mailraft-node@1 -o cat > node-1.log` makes a log of a process that systemd runs.
-    Read the archive before you send it.
+    The archive also contains versions, jobs and audit logs. It never contains keys, certificates,
+    messages or account names. The command works even while the cluster is unavailable: missing.json
+    lists what could not be read. For a process run by systemd, create a log file with `journalctl
+    -u mailraft-node@1 -o cat > node-1.log`. Review the archive before you send it.
 
     Example: mailraft debug bundle --redact
 
@@ -117,7 +119,10 @@ async def _collected(
 
 
 async def _asked(connection: Connection) -> dict[str, Any]:
-    """What the cluster tells, by the names of files; what it does not tell is `missing`."""
+    """Query the cluster's map, status and settings, and return them by file name in the bundle.
+
+    The key "missing" holds the error of each query that failed.
+    """
     from google.protobuf.json_format import MessageToDict
 
     from mailraft.cluster.cli import describe
@@ -167,7 +172,7 @@ async def _asked(connection: Connection) -> dict[str, Any]:
 
 
 def _hosts(cluster_map: Any) -> dict[str, str]:
-    """What stands for the machines: their nodes' names."""
+    """Map each host in the cluster map to a placeholder that is derived from its node's name."""
     from mailraft.cluster.control.topology.addresses import split_address
 
     found = {}
@@ -183,11 +188,11 @@ def _audit_of(config: Path) -> Path | None:
     try:
         return audit_file_of(config)
     except SettingsError:
-        return None  # told as a configuration that is missing
+        return None  # The bundle already lists this configuration file as missing.
 
 
 async def _metrics(configs: list[Path]) -> dict[str, str | None]:
-    """Pages of the processes with these settings."""
+    """Fetch the /metrics page of each process that these configuration files describe."""
     from mailraft.cluster.ops.bundle import name_of
     from mailraft.cluster.ops.metrics import page_of
     from mailraft.cluster.process import settings
@@ -218,6 +223,6 @@ def _tell(it: Session, path: Path, size_bytes: int, made: Bundle, *, dry_run: bo
     it.tell(line if dry_run else f"{line}, {describe.size(size_bytes)}", described, dry=dry_run)
     if it.output is Output.TABLE:
         for name, why in made.missing.items():
-            typer.echo(f"  without {name}: {why}")
+            typer.echo(f"  missing {name}: {why}")
         for name in sorted(made.files) if dry_run else ():
             typer.echo(f"  {name}")

@@ -1,4 +1,4 @@
-"""mailraft hot: which accounts, shards and methods carry the load now."""
+"""The `mailraft hot` command, which shows the busiest accounts, shards and methods."""
 
 from __future__ import annotations
 
@@ -22,18 +22,21 @@ async def hot(
     it: Session,
     names: Annotated[
         bool,
-        typer.Option("--names", help="Show accounts by name. The audit logs record that."),
+        typer.Option(
+            "--names",
+            help="Show account names instead of hashes. This is recorded in the audit logs.",
+        ),
     ] = False,
     count: Annotated[
-        int, typer.Option("-n", "--count", min=1, max=COUNT_MAX, help="So many of each kind.")
+        int, typer.Option("-n", "--count", min=1, max=COUNT_MAX, help="Number of rows per table.")
     ] = 10,
 ) -> None:
-    """Show which accounts, shards and methods carry the load now.
+    """Show the busiest accounts, shards and methods.
 
-    Every node counts what it serves in intervals of 10 s, and answers with the last whole one.
-    Accounts are shown as in log lines, by a keyed hash: the same on all nodes if they share a
-    log_key_file, and `mailraft account log-name` makes it from a name. Exit status 3: a node
-    does not answer.
+    Each node counts operations in 10-second intervals and reports the last complete interval.
+    Accounts appear as a keyed hash, as in the logs. The hash is the same on all nodes that share a
+    log_key_file, and `mailraft account log-name` computes it from an account name. Exits with
+    status 3 if a node does not respond.
 
     Example: mailraft hot -n 5
     """
@@ -57,7 +60,7 @@ async def hot(
     total_s = sum(_per_s(each.total, each.interval_ms) for each in answers.values())
     line = f"nodes={len(answers)} operations={total_s:.1f}/s"
     if silent:
-        line += f" silent={','.join(silent)}"
+        line += f" unreachable={','.join(silent)}"
     described = {
         "operations_per_s": round(total_s, 1),
         "silent": silent,
@@ -80,7 +83,7 @@ def _shown(kind: str, name: str) -> str:
 def _rates(
     answers: Mapping[str, inspect_service_pb2.Hottest], kind: str
 ) -> list[tuple[float, str, str]]:
-    """The most first, each with the nodes that serve it."""
+    """Return (rate, name, nodes) for each account, shard or method, highest rate first."""
     rates: dict[str, float] = defaultdict(float)
     nodes: dict[str, list[str]] = defaultdict(list)
     for node, answer in answers.items():

@@ -1,4 +1,4 @@
-"""mailraft slow-log, mailraft audit: what the logs of processes say of slow and refused calls."""
+"""The `mailraft slow-log` and `mailraft audit` commands, which read process log files."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ from mailraft.cluster.cli.output import Output, OutputOption, emit, emit_json, e
 from mailraft.cluster.errors import SettingsError
 from mailraft.wire.server.slow_log import EVENT
 
-audit = typer.Typer(help="The audit log: tail.", no_args_is_help=True, rich_markup_mode=None)
+audit = typer.Typer(help="Read the audit log: tail.", no_args_is_help=True, rich_markup_mode=None)
 
-CountOption = Annotated[int, typer.Option("-n", "--count", min=1, help="Show the last so many.")]
+CountOption = Annotated[
+    int, typer.Option("-n", "--count", min=1, help="Show only the last N entries.")
+]
 
 
 def slow_log(
@@ -25,24 +27,32 @@ def slow_log(
         list[Path] | None,
         typer.Argument(
             metavar="[FILE]...",
-            help="Logs of processes, as JSON lines. Default: those of the cluster in ./.mailraft.",
+            help="Process log files in JSON lines format. Default: those of the cluster in "
+            "./.mailraft.",
             show_default=False,
         ),
     ] = None,
     reason: Annotated[
-        str, typer.Option("--reason", help="Only these: flush, queue, stall, ...")
+        str,
+        typer.Option("--reason", help="Show only calls with this reason: flush, queue, stall, ..."),
     ] = "",
     at_least_ms: Annotated[
-        float, typer.Option("--at-least-ms", min=0, help="Only what took so long.")
+        float,
+        typer.Option(
+            "--at-least-ms",
+            min=0,
+            help="Show only calls that took at least this many milliseconds.",
+        ),
     ] = 0.0,
     count: CountOption = 50,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Show calls that took longer than `slow_call_ms`, and what they waited for.
+    """Show calls that took longer than `slow_call_ms`, and why.
 
-    The reason is the longest wait: queue (for a turn of the shard), flush (of the leader's disk),
-    replication (for a majority), apply, level (for replicas beyond a majority), read index; stall:
-    the event loop was held up; handler, nodes: none of these.
+    The reason is the phase in which the call waited longest: queue (for the shard to process it),
+    flush (for the leader's disk), replication (for a majority), apply, level (for replicas beyond
+    the majority) or read index. The reason stall means that the event loop was blocked. The reasons
+    handler and nodes mean that the time was spent outside these phases.
 
     Example: mailraft slow-log --reason flush
 
@@ -79,17 +89,20 @@ def tail(
         list[Path] | None,
         typer.Argument(
             metavar="[FILE]...",
-            help="Audit logs of processes. Default: those of the cluster in ./.mailraft.",
+            help="Audit log files. Default: those of the cluster in ./.mailraft.",
             show_default=False,
         ),
     ] = None,
-    refused: Annotated[bool, typer.Option("--refused", help="Only refusals.")] = False,
+    refused: Annotated[
+        bool, typer.Option("--refused", help="Show only rejected requests.")
+    ] = False,
     count: CountOption = 50,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Show the last refusals, actions of operators and logins, by time.
+    """Show the latest rejected requests, operator actions and logins.
 
-    What goes through a router is in its log and in that of the node that did it.
+    Entries are sorted by time. A request that passes through a router appears both in the router's
+    audit log and in that of the node that executed it.
 
     Example: mailraft audit tail --refused -n 10
 
@@ -98,7 +111,9 @@ def tail(
     with guarded(output):
         given = files or sorted(LOCAL_FOLDER.glob("*/audit.jsonl"))
         if not given:
-            raise SettingsError(f"no audit logs in {LOCAL_FOLDER}", "name them: audit tail FILE...")
+            raise SettingsError(
+                f"no audit logs in {LOCAL_FOLDER}", "specify the files: mailraft audit tail FILE..."
+            )
         lines = [{"server": _server(path), **line} for path in given for line in _lines(path)]
     lines = [each for each in lines if each["outcome"] == "refused" or not refused]
     lines.sort(key=lambda each: str(each["time"]))
@@ -108,7 +123,10 @@ def tail(
 
 
 def _lines(path: Path, text: str = "") -> Iterator[dict[str, Any]]:
-    """The JSON objects with `text` in their line; a log may have others, and end in half a line."""
+    """Yield the JSON objects on those lines of a log file that contain `text`.
+
+    Lines that are not JSON objects, such as a truncated last line, are skipped.
+    """
     try:
         with path.open(encoding="utf-8", errors="replace") as lines:
             for line in lines:
@@ -123,7 +141,7 @@ def _lines(path: Path, text: str = "") -> Iterator[dict[str, Any]]:
 
 
 def _server(path: Path) -> str:
-    """Whose audit log it is: by its folder, or by a name of its own."""
+    """Return the name of the process that wrote an audit log, from the file or directory name."""
     if path.name == "audit.jsonl":
         return path.absolute().parent.name
     return path.name.removesuffix(".audit.jsonl")

@@ -1,4 +1,4 @@
-"""mailraft check perf: whether disks, network and deliveries are fast enough."""
+"""The `mailraft check perf` command, which measures disks, network and deliveries."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ async def check_perf(
         typer.Option(
             "--folder",
             metavar="FOLDER",
-            help="Measure only the disk of this folder; needs no cluster.",
+            help="Measure only the disk that holds this directory; no cluster is needed.",
         ),
     ] = None,
     seconds: Annotated[
-        float, typer.Option(min=1, max=SECONDS_MAX, help="How long to deliver.")
+        float, typer.Option(min=1, max=SECONDS_MAX, help="Duration of the delivery test.")
     ] = 5.0,
 ) -> None:
-    """Time synced writes, calls between nodes, and deliveries. Exit status 1: something is slow.
+    """Measure the latency of disk syncs, node RPCs and deliveries.
 
-    Safe while the cluster serves: some dozen small writes on each node, and for a few seconds mail
-    from 16 callers into an account of its own, which is deleted again. Each line says what is
-    expected.
+    The test is safe on a production cluster. It makes a few dozen small writes on each node, and
+    for a few seconds 16 concurrent callers deliver to a temporary account that is deleted
+    afterwards. Each line shows the expected value. Exits with status 1 if anything is too slow.
 
     Example: mailraft check perf --seconds 5
 

@@ -1,4 +1,4 @@
-"""mailraft cluster status, alarm list, check health: how a cluster does, and what is wrong."""
+"""The commands `mailraft cluster status`, `alarm list`, `check health` and `version`."""
 
 from __future__ import annotations
 
@@ -13,17 +13,20 @@ from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.cluster.ops.status import cluster_status as status_of
 
-cluster = typer.Typer(help="The cluster: status.", no_args_is_help=True, rich_markup_mode=None)
+cluster = typer.Typer(
+    help="Inspect the cluster: status.", no_args_is_help=True, rich_markup_mode=None
+)
 alarm = typer.Typer(help="Alarms: list.", no_args_is_help=True, rich_markup_mode=None)
 
 
 @cluster.command("status")
 @admin_command
 async def cluster_status(it: Session) -> None:
-    """Show how the cluster does. Exit status 0: OK, 1: DEGRADED, 3: UNAVAILABLE.
+    """Show the status of the cluster and its nodes.
 
-    DEGRADED: all mail is served, but a node does not answer, or something else is wrong.
-    UNAVAILABLE: a shard has no leader.
+    The exit status is 0 for OK, 1 for DEGRADED and 3 for UNAVAILABLE. DEGRADED means that all
+    accounts are available, but a node is unreachable or another alarm is active. UNAVAILABLE means
+    that a shard has no leader.
 
     Example: mailraft cluster status --server 10.0.0.5:7400 --certs certs
     """
@@ -53,9 +56,10 @@ async def cluster_status(it: Session) -> None:
 @alarm.command("list")
 @admin_command
 async def list_(it: Session) -> None:
-    """List the current alarms. Exit status 1: there are some.
+    """List the active alarms.
 
-    An alarm keeps its id for as long as its cause lasts, and ends with it.
+    An alarm keeps its ID while its cause persists, and is cleared automatically afterwards. Exits
+    with status 1 if there is any alarm.
 
     Example: mailraft alarm list
     """
@@ -67,7 +71,9 @@ async def list_(it: Session) -> None:
 
 @admin_command
 async def check_health(it: Session) -> None:
-    """Tell whether all is well. Exit status 1: something is wrong, 3: some mail cannot be reached.
+    """Check the health of the cluster.
+
+    Exits with status 1 if the cluster is degraded, or 3 if some accounts are unavailable.
 
     Example: mailraft check health
     """
@@ -79,7 +85,7 @@ async def check_health(it: Session) -> None:
 
 
 def version(output: OutputOption = Output.TABLE) -> None:
-    """Show the version of this command, and which core nodes here would run.
+    """Show the version, and whether the native core is available.
 
     Example: mailraft version
     """
@@ -91,12 +97,12 @@ def version(output: OutputOption = Output.TABLE) -> None:
 
 
 async def _status(it: Session) -> ClusterStatus:
-    """Also while the meta group has no leader."""
+    """Fetch the cluster status. This works even while the meta group has no leader."""
     return await status_of(it.reached.target, it.reached.credentials)
 
 
 def _tell(it: Session, line: str, described: object, found: ClusterStatus) -> None:
-    """With the alarms below the line."""
+    """Print a command's result, followed by a table of the active alarms."""
     it.tell(line, described)
     alarms = found.reply.alarms
     rows: list[tuple[object, ...]] = [(e.id, describe.severity(e), e.message) for e in alarms]

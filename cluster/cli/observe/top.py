@@ -1,4 +1,4 @@
-"""mailraft top: a live view of the cluster."""
+"""The `mailraft top` command, a live view of the cluster."""
 
 from __future__ import annotations
 
@@ -33,24 +33,25 @@ async def top(
         typer.Option(
             "--metrics",
             metavar="NAME=HOST:PORT",
-            help="Where a node (or `router`) serves /metrics; again for each. "
-            "Default: those of the cluster in ./.mailraft.",
+            help="The /metrics address of a node or of `router`; may be repeated. Default: those "
+            "of the cluster in ./.mailraft.",
             show_default=False,
         ),
     ] = None,
     interval_s: Annotated[
         float,
-        typer.Option("--interval", min=INTERVAL_MIN_S, help="Seconds until it is drawn again."),
+        typer.Option("--interval", min=INTERVAL_MIN_S, help="Refresh interval in seconds."),
     ] = 2.0,
-    once: Annotated[bool, typer.Option("--once", help="Show it once and leave.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Print the view once and exit.")] = False,
     picture: Annotated[
-        str, typer.Option("--svg", metavar="FILE", help="Write it as an SVG picture and leave.")
+        str, typer.Option("--svg", metavar="FILE", help="Write the view to an SVG file and exit.")
     ] = "",
 ) -> None:
-    """Watch the cluster: nodes, shards by leader, load, latency, jobs, alarms. Ctrl-C leaves.
+    """Show a live view of nodes, shards, load, jobs and alarms.
 
-    Calls, latency and flushes are read from the /metrics of the processes that are known. With
-    -o json, or into a pipe, it shows the cluster once.
+    Call rates, latencies and flush times come from the /metrics endpoints of the processes (see
+    --metrics). With -o json, or if the output is not a terminal, the view is printed once. Stop
+    with Ctrl-C.
 
     Example: mailraft top
 
@@ -68,7 +69,7 @@ async def top(
 
 def _draw(console: Console, file: Path) -> None:
     svg = console.export_svg(title="mailraft top")
-    # Without the fonts that it would fetch from elsewhere: any monospaced one does.
+    # Remove the web fonts so that the image loads nothing remote; any monospaced font will do.
     file.write_text(re.sub(r"@font-face \{.*?\}\s*", "", svg, flags=re.DOTALL), "utf-8")
 
 
@@ -80,7 +81,7 @@ async def _watch(
     from mailraft.cluster.cli.observe import top_view
     from mailraft.cluster.ops.metrics import scrape_all
 
-    connection = it.connection  # without a cluster it ends here
+    connection = it.connection  # Raises an error here if there is no cluster.
     before = await scrape_all(metrics.values())
     if once:
         await asyncio.sleep(min(interval_s, 1.0))
@@ -113,7 +114,7 @@ async def _look(
         try:
             jobs = await operator.jobs(open_only=True)
         except errors.MailraftError:
-            jobs = []  # nobody leads the meta group: the alarms say so
+            jobs = []  # The meta group has no leader, which the alarms already report.
     load = {
         name: Between(before.get(address, Scrape()), after[address])
         for name, address in metrics.items()
@@ -134,6 +135,6 @@ def _metrics_addresses(given: list[str] | tuple[str, ...], *, local: bool) -> di
         try:
             split_address(address)
         except ValueError as error:
-            raise SettingsError(f"bad --metrics {each!r}: {error}") from None
+            raise SettingsError(f"invalid --metrics {each!r}: {error}") from None
         found[name] = address
     return found

@@ -1,4 +1,4 @@
-"""What `mailraft top` shows of one moment: for a terminal, and as JSON."""
+"""Renders one snapshot of the cluster for `mailraft top`, for a terminal or as JSON."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from mailraft.cluster.ops.metrics import Between
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
-# Of many shards those that need looking at come first; the others are counted.
+# If there are more shards than this, unhealthy ones are listed first and the rest are only counted.
 SHARDS_SHOWN_MAX = 24
 JOBS_SHOWN_MAX = 8
 _COLOURS = {"OK": "green", "DEGRADED": "yellow", "UNAVAILABLE": "red"}
@@ -24,7 +24,10 @@ _COLOURS = {"OK": "green", "DEGRADED": "yellow", "UNAVAILABLE": "red"}
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """`load`: of the processes whose /metrics are read, by name."""
+    """The state of the cluster at one refresh of `mailraft top`.
+
+    `load` maps the name of each scraped process to the change in its metrics.
+    """
 
     cluster: ClusterStatus
     jobs: Sequence[job_pb2.Job]
@@ -32,7 +35,7 @@ class Moment:
 
 
 def described(moment: Moment) -> dict[str, object]:
-    """As one JSON document."""
+    """Return the snapshot as one JSON document."""
     cluster = moment.cluster
     return {
         "status": cluster.word,
@@ -49,7 +52,7 @@ def described(moment: Moment) -> dict[str, object]:
 
 
 def drawn(moment: Moment) -> RenderableType:
-    """As a screen."""
+    """Render the snapshot for display on a terminal."""
     cluster = moment.cluster
     head = Text.assemble(
         (f" {cluster.word} ", f"bold reverse {_COLOURS[cluster.word]}"),
@@ -65,7 +68,7 @@ def drawn(moment: Moment) -> RenderableType:
 
 
 def _load(between: Between | None) -> dict[str, float] | None:
-    """A process' calls and flushes; None where they are not known."""
+    """Return a process's call rates and latencies, or None if its metrics are unavailable."""
     if between is None or not between.known:
         return None
     return {
@@ -80,7 +83,7 @@ def _load(between: Between | None) -> dict[str, float] | None:
 def _router(between: Between | None) -> str:
     load = _load(between)
     if load is None:
-        return "router: not known (see --metrics)"
+        return "router: no metrics (see --metrics)"
     return f"router: {load['calls_per_s']:.0f} calls/s, p99 {load['p99_ms']:.1f} ms"
 
 
@@ -126,12 +129,12 @@ def _shards(moment: Moment) -> RenderableType:
             str(max((entries or 0 for entries in behind.values()), default=0)),
         )
     hidden = len(shards) - SHARDS_SHOWN_MAX
-    title = "shards" + (f" ({hidden} more, all well)" if hidden > 0 else "")
+    title = "shards" + (f" ({hidden} more, all healthy)" if hidden > 0 else "")
     return Panel(table, title=title, title_align="left")
 
 
 def _growth(moment: Moment, status: cluster_pb2.ShardStatus) -> tuple[str, str]:
-    """Entries a second and the log's size, as its leader's node tells them."""
+    """Format a shard's log entries per second and log size, from the metrics of its leader."""
     name, shard = moment.cluster.name(status.shard.leader.node_id), str(status.shard.id)
     load = moment.load.get(name)
     if load is None or not load.known:

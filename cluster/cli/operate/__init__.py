@@ -1,1 +1,1 @@
-"""Commands that change a cluster, or check it."""
+"""The CLI commands that change or check a running cluster."""

@@ -1,4 +1,4 @@
-"""mailraft check hash, blobs, repair: check what a cluster stores, while it serves."""
+"""The `mailraft check` commands that verify stored data while the cluster is online."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from mailraft.cluster.ops.checks import Checks, NodeScrubbed
 
 app = typer.Typer(
-    help="Look for what is wrong: health, perf, hash, blobs, repair.",
+    help="Check the cluster: health, perf, hash, blobs, repair.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -26,7 +26,9 @@ app.command("perf")(perf.check_perf)
 @app.command("hash")
 @admin_command
 async def check_hash(it: Session) -> None:
-    """Compare the state of each shard's replicas. Exit status 1: one differs, 3: one is missing.
+    """Compare the state hashes of each shard's replicas.
+
+    Exits with status 1 if a replica differs, or 3 if a replica could not be checked.
 
     Example: mailraft check hash --server 10.0.0.5:7400 --certs certs
     """
@@ -43,8 +45,10 @@ async def check_hash(it: Session) -> None:
 @app.command("blobs")
 @admin_command
 async def check_blobs(it: Session) -> None:
-    """Compare stored bodies with what refers to them, on every replica. Reads all of them, slowly.
-    Exit status 1: a body is missing or an orphan, 3: a replica could not be checked.
+    """Check stored message bodies against their references.
+
+    Scans every replica completely, at a limited rate. Exits with status 1 if a body is missing or
+    orphaned, or 3 if a replica could not be checked.
 
     Example: mailraft check blobs --server 10.0.0.5:7400 --certs certs
     """
@@ -68,15 +72,16 @@ async def check_blobs(it: Session) -> None:
 async def check_repair(
     it: Session,
     timeout: Annotated[
-        float, typer.Option(metavar="SECONDS", help="How long to wait for all of it.")
+        float, typer.Option(metavar="SECONDS", help="Maximum time to wait for all nodes to finish.")
     ] = 3600.0,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only show the state of each node.")
+        bool, typer.Option("--dry-run", help="Only show the scrub state of each node.")
     ] = False,
 ) -> None:
-    """Read all that is stored, and fetch what is damaged again from peers.
+    """Scrub all stored data and repair damage from other replicas.
 
-    Exit status 1: something is not repaired, 3: a node does not answer, or was not ready in time.
+    Exits with status 1 if damage remains, or 3 if a node does not respond or does not finish in
+    time.
 
     Example: mailraft check repair --server 10.0.0.5:7400 --certs certs
     """
@@ -100,9 +105,9 @@ async def _checks(it: Session) -> Checks:
 def _scrub_line(node: NodeScrubbed) -> str:
     scrub = node.scrub
     if scrub is None:
-        return f"{node.node}: {node.state}, {node.found} found now"
-    read = f"read {scrub.completed_bytes >> 20} MiB last, {scrub.errors} errors so far"
-    return f"{node.node}: {node.state}, {read}, {node.found} found now"
+        return f"{node.node}: {node.state}, {node.found} found in this run"
+    read = f"last pass read {scrub.completed_bytes >> 20} MiB, {scrub.errors} errors so far"
+    return f"{node.node}: {node.state}, {read}, {node.found} found in this run"
 
 
 def _scrubbed(node: NodeScrubbed) -> dict[str, object]:

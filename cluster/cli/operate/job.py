@@ -1,4 +1,7 @@
-"""mailraft job: work that runs in the cluster, and goes on when the command ends."""
+"""The `mailraft job` commands.
+
+A job runs in the cluster and outlives the command that started it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from mailraft.wire import errors
 
 app = typer.Typer(help="Jobs: list, show, cancel.", no_args_is_help=True, rich_markup_mode=None)
 
-JobArgument = Annotated[str, typer.Argument(metavar="JOB", help="Its id, as job list shows.")]
+JobArgument = Annotated[str, typer.Argument(metavar="JOB", help="Job ID, as shown by `job list`.")]
 _HEADERS = ("JOB", "STATE", "STEPS", "TOOK", "WHAT")
 
 
@@ -30,7 +33,7 @@ _HEADERS = ("JOB", "STATE", "STEPS", "TOOK", "WHAT")
 async def list_(
     it: Session,
     open_only: Annotated[bool, typer.Option("--open", help="Only unfinished jobs.")] = False,
-    limit: Annotated[int, typer.Option(min=1, help="How many, the newest first.")] = 20,
+    limit: Annotated[int, typer.Option(min=1, help="Maximum number of jobs, newest first.")] = 20,
 ) -> None:
     """List jobs, newest first. Finished ones are kept for 30 days.
 
@@ -50,10 +53,12 @@ async def list_(
 async def show(
     it: Session,
     job: JobArgument,
-    wait: Annotated[bool, typer.Option("--wait", help="Follow it until it ends.")] = False,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait for the job to finish, showing its progress.")
+    ] = False,
     timeout: TimeoutOption = JOB_DEADLINE_S,
 ) -> None:
-    """Show one job, its findings, and the jobs that it started.
+    """Show a job, its findings and its child jobs.
 
     Example: mailraft job show j42 --wait
     """
@@ -72,18 +77,20 @@ async def show(
 @app.command()
 @admin_command
 async def cancel(it: Session, job: JobArgument, dry_run: DryRunOption = False) -> None:
-    """Stop a job at its next safe point.
+    """Cancel a job at its next safe point.
 
     Example: mailraft job cancel j42
     """
     cluster = await it.status()
     found = await it.operator.job(job)
     if not describe.job_is_open(found):
-        raise errors.JobFinishedError(f"job {job} is finished: {describe.job_state(found)}")
+        raise errors.JobFinishedError(
+            f"job {job} has already finished: {describe.job_state(found)}"
+        )
     if not dry_run:
         found = await it.operator.cancel(job)
     what = describe.job_what(cluster, found.spec)
-    it.tell(f"{job} ({what}) stops", describe.job(cluster, found), dry=dry_run)
+    it.tell(f"{job} ({what}) is being cancelled", describe.job(cluster, found), dry=dry_run)
 
 
 def _line(cluster: ClusterStatus, job: job_pb2.Job) -> str:
@@ -105,5 +112,5 @@ def _row(cluster: ClusterStatus, job: job_pb2.Job) -> tuple[object, ...]:
     if not job.finished_time_ms:
         took_s = max(0.0, time.time() - job.created_time_ms / 1000)
     what = describe.job_what(cluster, job.spec)
-    parent = f" (of {job.parent_job_id})" if job.parent_job_id else ""
+    parent = f" (child of {job.parent_job_id})" if job.parent_job_id else ""
     return job.id, describe.job_state(job), steps, f"{took_s:.1f} s", what + parent

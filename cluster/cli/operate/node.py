@@ -1,4 +1,4 @@
-"""mailraft node: run one in the foreground; or list, add, drain, decommission and remove them."""
+"""The `mailraft node` commands: run a node in the foreground, or manage the cluster's nodes."""
 
 from __future__ import annotations
 
@@ -33,20 +33,22 @@ app = typer.Typer(invoke_without_command=True, rich_markup_mode=None)
 def node(
     context: typer.Context, config: ConfigOption = None, with_parent: ParentOption = False
 ) -> None:
-    """Run a node here until SIGTERM or Ctrl-C; or list, add, drain, remove nodes.
+    """Run a storage node, or list, add, drain and remove nodes.
+
+    Without a subcommand, runs a node in the foreground until SIGTERM or Ctrl-C.
 
     Example: mailraft node --config /etc/mailraft/node-1.toml
     """
     if context.invoked_subcommand is None:
         processes.node(config, with_parent)
     elif config is not None:
-        raise typer.BadParameter("it is for a node that runs here", param_hint="--config")
+        raise typer.BadParameter("it cannot be combined with a subcommand", param_hint="--config")
 
 
 @app.command("list")
 @admin_command
 async def list_(it: Session) -> None:
-    """List the nodes: state, replicas, leaders, what they store.
+    """List the nodes with their state, replicas and disk usage.
 
     Example: mailraft node list
     """
@@ -66,7 +68,9 @@ async def list_(it: Session) -> None:
 @app.command()
 @admin_command
 async def status(it: Session, node: NodeArgument) -> None:
-    """Show one node and its replicas. Exit status 3: it does not answer.
+    """Show a node and its replicas.
+
+    Exits with status 3 if the node is unreachable.
 
     Example: mailraft node status n3
     """
@@ -96,7 +100,7 @@ async def status(it: Session, node: NodeArgument) -> None:
         line += f" stores={used} free={free} lag={found.loop_lag_ms} ms"
         line += f" flush={found.flush_ms} ms"
     else:
-        line += f" SILENT for {found.heard_age_ms / 1000:.0f} s"
+        line += f" UNREACHABLE for {found.heard_age_ms / 1000:.0f} s"
     it.tell(line, {**describe.node(found), "shards": described})
     it.table(("SHARD", "REPLICA", "APPLIED", "BEHIND"), rows)
     raise typer.Exit(ExitCode.OK if found.reachable else ExitCode.UNAVAILABLE)
@@ -107,25 +111,36 @@ async def status(it: Session, node: NodeArgument) -> None:
 async def add(
     it: Session,
     name: Annotated[
-        str, typer.Argument(metavar="NAME", help="1 to 63 characters of a-z 0-9 and -.")
+        str, typer.Argument(metavar="NAME", help="Node name: 1 to 63 characters of a-z, 0-9 and -.")
     ],
-    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Where others reach it.")],
+    address: Annotated[
+        str,
+        typer.Argument(
+            metavar="HOST:PORT", help="Address at which other processes reach the node."
+        ),
+    ],
     zone: Annotated[
-        str, typer.Option(help="Machines that may fail together, such as a rack. Default: its own.")
+        str, typer.Option(help="Failure domain, such as a rack. Default: a zone of its own.")
     ] = "",
-    host: Annotated[str, typer.Option(help="Name of the machine. Default: its own.")] = "",
+    host: Annotated[
+        str,
+        typer.Option(help="Name of the machine. Default: the node counts as a separate machine."),
+    ] = "",
     weight: Annotated[
-        float, typer.Option(min=0.001, max=100, help="Its share of replicas, relative to others.")
+        float, typer.Option(min=0.001, max=100, help="Share of replicas, relative to other nodes.")
     ] = 1.0,
     write_config: Annotated[
         Path | None,
-        typer.Option(metavar="FOLDER", help="Write its node.toml and map.json into this folder."),
+        typer.Option(
+            metavar="FOLDER", help="Write the node's node.toml and map.json into this directory."
+        ),
     ] = None,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Add a node, and show how to start it. It stays empty until a rebalance.
+    """Add a node to the cluster, and print how to start it.
 
-    It can be repeated: the same name and address are the same node.
+    The node holds no replicas until the next rebalance. The command is idempotent: the same name
+    and address refer to the same node.
 
     Example: mailraft node add n4 10.0.0.4:7400 --zone b --write-config n4
     """
@@ -135,8 +150,8 @@ async def add(
         name=name, address=address, zone=zone, host=host, weight_milli=round(weight * 1000)
     )
     if write_config is not None and (write_config / "node.toml").exists():
-        hint = "name another folder, or leave --write-config out"
-        raise SettingsError(f"{write_config / 'node.toml'} is there already", hint)
+        hint = "choose another directory, or omit --write-config"
+        raise SettingsError(f"{write_config / 'node.toml'} already exists", hint)
     admitted = await it.operator.add_node(wanted, validate=dry_run)
     described = {"node": admitted.id, "name": admitted.name, "address": admitted.address}
     line = f"{admitted.name} is node {admitted.id} at {admitted.address}"
@@ -149,7 +164,7 @@ async def add(
 
 
 def _write_config(folder: Path, cluster_map: cluster_pb2.ClusterMap, values: Values) -> None:
-    """What `mailraft node --config` needs, but for its certificate."""
+    """Write the map and settings files that `mailraft node --config` needs, but no certificate."""
     from mailraft.cluster.control.topology import mapfile
     from mailraft.cluster.process import settings
 
@@ -177,13 +192,15 @@ def _tell_how_to_start(it: Session, admitted: cluster_pb2.Node, folder: Path | N
     where = folder or Path(admitted.name)
     steps = []
     if folder is None:
-        steps.append(f"write its settings: give this command --write-config {where}")
+        steps.append(f"write its configuration: run this command again with --write-config {where}")
     if it.connection.certs is not None:
         name = f"node-{admitted.id}"
-        steps.append(f"make its certificate, where ca.key is: {CERTIFICATE.format(admitted.id)}")
-        steps.append(f"put ca.pem, {name}.pem and {name}.key into {where / 'certs'}")
-    steps.append(f"start it, on its host: mailraft node --config {where / 'node.toml'}")
-    steps.append("give it its share: mailraft rebalance start")
+        steps.append(
+            f"issue its certificate on the host that has ca.key: {CERTIFICATE.format(admitted.id)}"
+        )
+        steps.append(f"copy ca.pem, {name}.pem and {name}.key to {where / 'certs'}")
+    steps.append(f"start the node on its host: mailraft node --config {where / 'node.toml'}")
+    steps.append("move replicas to it: mailraft rebalance start")
     for at, step in enumerate(steps, 1):
         typer.echo(f"  {at}. {step}")
 
@@ -200,9 +217,10 @@ async def drain(
     timeout: TimeoutOption = JOB_DEADLINE_S,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Move all leaders off a node, to stop it without an interruption.
+    """Transfer all leaderships away from a node.
 
-    Its replicas stay. It leads no shard until `mailraft node undrain`, even after a restart.
+    The node can then be stopped without interrupting service. It keeps its replicas, but leads no
+    shard until `mailraft node undrain`, even after a restart.
 
     Example: mailraft node drain n3
     """
@@ -219,7 +237,7 @@ async def drain(
         it.tell(f"{name} leaders {before.leaders}→0", described, dry=True)
         return
     if no_wait:
-        it.tell(f"{name} drains: job {job.id}", {**described, "job": job.id})
+        it.tell(f"{name} is draining: job {job.id}", {**described, "job": job.id})
         return
     job = await it.ended(job, f"drain {name}", timeout)
     after = (await it.status()).node(node).leaders
@@ -255,10 +273,10 @@ async def decommission(
     timeout: TimeoutOption = JOB_DEADLINE_S,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Move all replicas off a node, and then remove it.
+    """Move all replicas off a node, then remove it from the cluster.
 
-    Its process ends by itself. `mailraft job cancel` stops this: the node stays, with the
-    replicas that it still has.
+    The node's process then exits by itself. If the job is cancelled with `mailraft job cancel`, the
+    node stays in the cluster with its remaining replicas.
 
     Example: mailraft node decommission n3
     """
@@ -277,17 +295,18 @@ async def remove(
     it: Session,
     node: NodeArgument,
     force: Annotated[
-        bool, typer.Option("--force", help="Required: what only that node stored is lost.")
+        bool,
+        typer.Option("--force", help="Required, because data stored only on that node is lost."),
     ] = False,
     yes: YesOption = False,
     no_wait: NoWaitOption = False,
     timeout: TimeoutOption = JOB_DEADLINE_S,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Remove a node that is lost for good.
+    """Remove a permanently lost node from the cluster.
 
-    Other nodes get copies of its replicas. It must never come back. Refused while the node answers,
-    and if a shard would lose its majority.
+    Its replicas are rebuilt on other nodes, and it must never be started again. The command is
+    rejected if the node still responds, or if a shard would lose its majority.
 
     Example: mailraft node remove n3 --force
     """
@@ -296,17 +315,17 @@ async def remove(
     name = before.node.name
     if not force and not dry_run:
         raise NotConfirmedError(
-            f"{name} would be removed for good, with all that only it stores",
-            f"if it runs: mailraft node decommission {name}; if it is lost: add --force",
+            f"{name} would be removed permanently, with any data that only it stores",
+            f"if it is running: mailraft node decommission {name}; if it is lost: add --force",
         )
-    it.confirm(f"Give up {name} and all that only it stores?", yes=yes or dry_run)
+    it.confirm(f"Permanently remove {name} and any data that only it stores?", yes=yes or dry_run)
     await it.operator.remove(before.node.id, validate=dry_run)
     job = None if dry_run else await _decommission_of(it, before.node.id)
     await _left(it, before, job, no_wait=no_wait, timeout=timeout, dry_run=dry_run)
 
 
 async def _decommission_of(it: Session, number: int) -> job_pb2.Job | None:
-    """The newest: one that had little to do is finished already."""
+    """Return the node's most recent decommission job, which may already have finished."""
     for job in await it.operator.jobs():
         if job.spec.decommission.node_id == number:
             return job
@@ -322,19 +341,22 @@ async def _left(
     timeout: float,
     dry_run: bool,
 ) -> None:
-    """Tell how a node leaves, or left."""
+    """Wait for a node's decommission job, unless `no_wait` is set, and print the result."""
     from mailraft.cluster.cli import describe
 
     name = before.node.name
     described = {"node": before.node.id, "name": name, "replicas": before.replicas}
     if dry_run or job is None:
-        it.tell(f"{name} replicas {before.replicas}→0, and it leaves", described, dry=dry_run)
+        it.tell(
+            f"{name} replicas {before.replicas}→0, and the node is removed", described, dry=dry_run
+        )
         return
     if no_wait:
-        it.tell(f"{name} leaves: job {job.id}", {**described, "job": job.id})
+        it.tell(f"{name} is being removed: job {job.id}", {**described, "job": job.id})
         return
-    job = await it.ended(job, f"{name} leaves", timeout)
+    job = await it.ended(job, f"remove {name}", timeout)
     it.tell(
-        f"{name} replicas {before.replicas}→0 in {describe.took_s(job):.1f} s; it has left",
+        f"{name} replicas {before.replicas}→0 in {describe.took_s(job):.1f} s; the node was "
+        "removed",
         {**described, "job": job.id, "took_s": describe.took_s(job)},
     )

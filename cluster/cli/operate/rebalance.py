@@ -1,4 +1,4 @@
-"""mailraft rebalance: move replicas until every node has its share."""
+"""The `mailraft rebalance` commands, which spread replicas over the nodes by weight."""
 
 from __future__ import annotations
 
@@ -22,16 +22,19 @@ from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import admin_pb2, job_pb2
 
 app = typer.Typer(
-    help="Rebalance: plan, start, pause, limit.", no_args_is_help=True, rich_markup_mode=None
+    help="Rebalance replicas: plan, start, pause, limit.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
 )
 
 
 @app.command()
 @admin_command
 async def plan(it: Session) -> None:
-    """Show what a rebalance would move, and about how many bytes. Changes nothing.
+    """Show the moves that a rebalance would make, and their size.
 
-    Skew is the load of the fullest node divided by its share: 1.00 is even.
+    Nothing is changed. Skew is the load of the fullest node divided by its fair share; 1.00 is
+    perfectly balanced.
 
     Example: mailraft rebalance plan
     """
@@ -43,13 +46,18 @@ async def plan(it: Session) -> None:
 async def start(
     it: Session,
     limit: Annotated[
-        int, typer.Option(min=0, max=64, help="Moves at once; 0: as `rebalance limit` says.")
+        int,
+        typer.Option(
+            min=0, max=64, help="Maximum concurrent moves; 0 uses the value of `rebalance limit`."
+        ),
     ] = 0,
     no_wait: NoWaitOption = False,
     timeout: TimeoutOption = JOB_DEADLINE_S,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Move replicas until every node has its share. Mail is served meanwhile.
+    """Move replicas until every node has its fair share.
+
+    The cluster stays online during the rebalance.
 
     Example: mailraft rebalance start --limit 1
     """
@@ -66,7 +74,7 @@ async def start(
     job = await it.begun(begin(), spec)
     described = {"job": job.id, "skew_before": skew_before}
     if no_wait:
-        it.tell(f"rebalance begins: job {job.id}", described)
+        it.tell(f"rebalance started: job {job.id}", described)
         return
     job = await it.ended(job, "rebalance", timeout)
     skew = _skew(await it.status(), settings, ())
@@ -80,9 +88,9 @@ async def start(
 @app.command()
 @admin_command
 async def pause(it: Session, dry_run: DryRunOption = False) -> None:
-    """Start no more moves, and let those that run finish.
+    """Pause the rebalance after the moves in progress.
 
-    `mailraft rebalance start` continues with the rest.
+    Resume it with `mailraft rebalance start`.
 
     Example: mailraft rebalance pause
     """
@@ -90,7 +98,7 @@ async def pause(it: Session, dry_run: DryRunOption = False) -> None:
         each for each in await it.operator.jobs(open_only=True) if each.spec.HasField("rebalance")
     ]
     if not running:
-        it.tell("no rebalance runs", {"jobs": []})
+        it.tell("no rebalance is running", {"jobs": []})
         return
     children = 0
     for job in running:
@@ -99,8 +107,8 @@ async def pause(it: Session, dry_run: DryRunOption = False) -> None:
             await it.operator.cancel(job.id)
     ids = [each.id for each in running]
     it.tell(
-        f"{' '.join(ids)} stops after the {children} moves that run; "
-        "to continue: mailraft rebalance start",
+        f"{' '.join(ids)} will stop after the {children} moves in progress; to resume: "
+        "mailraft rebalance start",
         {"jobs": ids, "moves_under_way": children},
         dry=dry_run,
     )
@@ -110,10 +118,15 @@ async def pause(it: Session, dry_run: DryRunOption = False) -> None:
 @admin_command
 async def limit(
     it: Session,
-    moves: Annotated[int, typer.Argument(min=1, max=64, metavar="MOVES", help="How many.")],
+    moves: Annotated[
+        int,
+        typer.Argument(min=1, max=64, metavar="MOVES", help="Maximum number of concurrent moves."),
+    ],
     dry_run: DryRunOption = False,
 ) -> None:
-    """Set how many moves may run at once, also for a rebalance that runs now.
+    """Set the maximum number of concurrent moves.
+
+    The limit also applies to a rebalance that is already running.
 
     Example: mailraft rebalance limit 4
     """
@@ -121,7 +134,7 @@ async def limit(
     wanted = admin_pb2.Settings(concurrent_moves=moves)
     await it.operator.change_settings(wanted, ["concurrent_moves"], validate=dry_run)
     described = {"concurrent_moves_before": before, "concurrent_moves": moves}
-    it.tell(f"moves at once {before}→{moves}", described, dry=dry_run)
+    it.tell(f"concurrent moves {before}→{moves}", described, dry=dry_run)
 
 
 async def _tell_plan(it: Session, planned: admin_pb2.RebalanceResponse) -> None:
@@ -150,7 +163,7 @@ async def _tell_plan(it: Session, planned: admin_pb2.RebalanceResponse) -> None:
 def _skew(
     cluster: ClusterStatus, settings: admin_pb2.Settings, moves: Sequence[job_pb2.MoveSpec]
 ) -> float:
-    """Once the moves are made. 0: the nodes cannot hold the replicas apart."""
+    """Return the skew after the given moves, or 0 if the nodes allow no valid placement."""
     held = {
         each.shard.id: {replica.node_id for replica in each.shard.replicas}
         for each in cluster.shards
@@ -170,6 +183,6 @@ def _skew(
 
 
 def _bytes(cluster: ClusterStatus, moves: Sequence[job_pb2.MoveSpec]) -> int:
-    """Of the mail that is copied to new replicas."""
+    """Return the total size of the shards that the moves copy to new replicas."""
     sizes = {each.shard.id: each.size_bytes for each in cluster.shards}
     return sum(sizes.get(each.shard, 0) for each in moves if each.to_node_id)

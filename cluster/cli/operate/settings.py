@@ -1,4 +1,4 @@
-"""mailraft settings: those of the whole cluster, kept by the meta group."""
+"""The `mailraft settings` commands, for the cluster-wide settings that the meta group stores."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from mailraft.cluster.errors import SettingsError
 from mailraft.v1 import admin_pb2
 
 app = typer.Typer(
-    help="Settings of the cluster: get, set.", no_args_is_help=True, rich_markup_mode=None
+    help="Cluster-wide settings: get, set.", no_args_is_help=True, rich_markup_mode=None
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """field: of mailraft.v1.Settings; show, read: its value as a human writes it."""
+    """A field of mailraft.v1.Settings, with the functions that format and parse its value."""
 
     field: str
     meaning: str
@@ -35,7 +35,7 @@ class Setting:
 
 def _number(text: str) -> int:
     if not text.isdecimal():
-        raise ValueError("a number is needed")
+        raise ValueError("expected a number")
     return int(text)
 
 
@@ -44,7 +44,7 @@ def _shown_duration(value: int) -> str:
 
 
 def _level(enum: str, prefix: str) -> tuple[Callable[[int], str], Callable[[str], int]]:
-    """How a level of the API is shown and read: by its name there, in lower case."""
+    """Return the formatter and parser for an API enum, which use its value names in lower case."""
 
     def shown(value: int) -> str:
         from mailraft.v1 import common_pb2
@@ -58,7 +58,7 @@ def _level(enum: str, prefix: str) -> tuple[Callable[[int], str], Callable[[str]
         levels = getattr(common_pb2, enum)
         known = [shown(each) for each in levels.values() if each]
         if text not in known:
-            raise ValueError(f"one of {', '.join(known)} is needed")
+            raise ValueError(f"expected one of {', '.join(known)}")
         value: int = levels.Value(prefix + text.upper())
         return value
 
@@ -71,17 +71,17 @@ def _shown_flag(value: int) -> str:
 
 def _flag(text: str) -> int:
     if text not in {"yes", "no"}:
-        raise ValueError("yes or no is needed")
+        raise ValueError("expected yes or no")
     return text == "yes"
 
 
-# Those that this version heeds; mailraft.v1.Settings has more.
+# The settings that this version implements. mailraft.v1.Settings declares more.
 SETTINGS = (
     Setting("replicas_per_shard", "voters per shard: 1, 3, 5 or 7", str, _number),
-    Setting("concurrent_moves", "moves of replicas at once, 1 to 64", str, _number),
+    Setting("concurrent_moves", "maximum concurrent replica moves, 1 to 64", str, _number),
     Setting(
         "replace_after_ms",
-        "replace a node after this silence; 0: never",
+        "replace a node that is unreachable for this long; 0: never",
         _shown_duration,
         duration_ms,
     ),
@@ -93,15 +93,20 @@ SETTINGS = (
     ),
     Setting(
         "default_consistency",
-        "consistency of reads that ask for none",
+        "default consistency level of reads",
         *_level("Consistency", "CONSISTENCY_"),
     ),
     Setting(
         "default_ack",
-        "acknowledgement of writes that ask for none",
+        "default acknowledgement level of writes",
         *_level("AckLevel", "ACK_LEVEL_"),
     ),
-    Setting("allow_accepted", "whether writes may ask for accepted", _shown_flag, _flag),
+    Setting(
+        "allow_accepted",
+        "whether writes may use the acknowledgement level accepted",
+        _shown_flag,
+        _flag,
+    ),
 )
 
 
@@ -111,7 +116,9 @@ async def get(
     it: Session,
     name: Annotated[str, typer.Argument(help="Show only the value of this setting.")] = "",
 ) -> None:
-    """Show the settings of the cluster. JSON has times in milliseconds.
+    """Show the cluster-wide settings.
+
+    In JSON output, durations are in milliseconds.
 
     Example: mailraft settings get
     """
@@ -133,11 +140,14 @@ async def get(
 async def set_(
     it: Session,
     changes: Annotated[
-        list[str], typer.Argument(metavar="NAME=VALUE", help="As settings get shows them.")
+        list[str],
+        typer.Argument(
+            metavar="NAME=VALUE", help="Settings to change, in the format of `settings get`."
+        ),
     ],
     dry_run: DryRunOption = False,
 ) -> None:
-    """Change settings of the cluster, all of them in one step.
+    """Change cluster-wide settings atomically.
 
     Example: mailraft settings set replace_after=30m concurrent_moves=4
     """
@@ -149,10 +159,10 @@ async def set_(
         try:
             setattr(wanted, setting.field, setting.read(text))
         except ValueError as error:
-            raise SettingsError(f"bad value of {name}: {error}, not {text!r}") from None
+            raise SettingsError(f"invalid value for {name}: {error}, not {text!r}") from None
         fields.append(setting.field)
     before = await it.operator.settings()
-    wanted.etag = before.etag  # nobody else's change in between
+    wanted.etag = before.etag  # Fail if someone else changes the settings concurrently.
     after = await it.operator.change_settings(wanted, fields, validate=dry_run)
     changed = []
     for each in SETTINGS:
@@ -167,11 +177,11 @@ def _setting(name: str) -> Setting:
         if name == each.name:
             return each
     there = ", ".join(each.name for each in SETTINGS)
-    raise SettingsError(f"there is no setting {name!r}", f"there are {there}")
+    raise SettingsError(f"unknown setting {name!r}", f"the settings are {there}")
 
 
 def _described(settings: admin_pb2.Settings) -> dict[str, object]:
-    """As the fields of the API are named, times in milliseconds."""
+    """Return the settings as JSON, with the API's field names and durations in milliseconds."""
     return {each.field: getattr(settings, each.field) for each in SETTINGS} | {
         "etag": settings.etag
     }

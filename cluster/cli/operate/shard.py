@@ -1,4 +1,4 @@
-"""mailraft shard: list, show and move them, and say who leads."""
+"""The `mailraft shard` commands: list, show and move shards, and transfer their leadership."""
 
 from __future__ import annotations
 
@@ -37,9 +37,11 @@ async def list_(
     node: Annotated[
         str, typer.Option(metavar="NODE", help="Only shards with a replica on this node.")
     ] = "",
-    wrong: Annotated[bool, typer.Option("--wrong", help="Only shards that are not ok.")] = False,
+    wrong: Annotated[
+        bool, typer.Option("--wrong", help="Only shards whose state is not ok.")
+    ] = False,
 ) -> None:
-    """List the shards: state, leader, where the replicas are.
+    """List the shards with their state, leader and replicas.
 
     Example: mailraft shard list --node n3
     """
@@ -68,7 +70,9 @@ async def list_(
 @app.command()
 @admin_command
 async def show(it: Session, shard: ShardArgument) -> None:
-    """Show one shard and its replicas. Exit status 1: under-replicated, 3: no leader.
+    """Show a shard and its replicas.
+
+    Exits with status 1 if the shard is under-replicated, or 3 if it has no leader.
 
     Example: mailraft shard show s17
     """
@@ -100,17 +104,22 @@ async def show(it: Session, shard: ShardArgument) -> None:
 async def move(
     it: Session,
     shard: ShardArgument,
-    source: Annotated[str, typer.Option("--from", metavar="NODE", help="The node that has it.")],
+    source: Annotated[
+        str, typer.Option("--from", metavar="NODE", help="The node that holds the replica.")
+    ],
     to: Annotated[
-        str, typer.Option(metavar="NODE", help="The node that gets it. Default: placement chooses.")
+        str,
+        typer.Option(
+            metavar="NODE", help="The destination node. Default: chosen by the placement rules."
+        ),
     ] = "",
     no_wait: NoWaitOption = False,
     timeout: TimeoutOption = JOB_DEADLINE_S,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Move one replica of a shard from a node to another, while it serves.
+    """Move one replica of a shard to another node.
 
-    The next rebalance may move it back.
+    The shard stays available during the move. The next rebalance may move the replica back.
 
     Example: mailraft shard move s17 --from n1 --to n4
     """
@@ -130,7 +139,7 @@ async def move(
     if dry_run:
         it.tell(what, described, dry=True)
     elif no_wait:
-        it.tell(f"{what} begins: job {job.id}", described)
+        it.tell(f"{what} started: job {job.id}", described)
     else:
         job = await it.ended(job, f"move {what}", timeout)
         took_s = describe.took_s(job)
@@ -143,13 +152,14 @@ async def transfer_leader(
     it: Session,
     shard: ShardArgument,
     to: Annotated[
-        str, typer.Option(metavar="NODE", help="The new leader. Default: who is furthest ahead.")
+        str,
+        typer.Option(metavar="NODE", help="The new leader. Default: the most up-to-date replica."),
     ] = "",
     dry_run: DryRunOption = False,
 ) -> None:
-    """Move the leadership of a shard to another replica. No request is lost.
+    """Transfer the leadership of a shard to another replica.
 
-    The controller balances leaders, and may move it back later.
+    No request is lost. The controller balances leaders, and may move the leadership back later.
 
     Example: mailraft shard transfer-leader s17 --to n2
     """
@@ -176,7 +186,10 @@ async def transfer_leader(
 async def _leader_after(
     it: Session, shard: int, before: cluster_pb2.LeaderHint, replica: int
 ) -> int:
-    """The node that leads once that is news. Raises NotReadyError."""
+    """Wait for the leadership transfer to take effect and return the new leader's node ID.
+
+    Raises NotReadyError on timeout.
+    """
     until_s = time.monotonic() + LEADER_DEADLINE_S
     while time.monotonic() < until_s:
         leader = (await it.status()).shard(shard).shard.leader
@@ -184,20 +197,20 @@ async def _leader_after(
             return leader.node_id
         await asyncio.sleep(LEADER_POLL_S)
     raise NotReadyError(
-        f"nobody was seen to lead shard {shard} anew within {LEADER_DEADLINE_S:.0f} s",
+        f"shard {shard} did not get a new leader within {LEADER_DEADLINE_S:.0f} s",
         f"see: mailraft shard show s{shard}",
     )
 
 
 def _replica_on(cluster: ClusterStatus, status: cluster_pb2.ShardStatus, node: str) -> int:
-    """Raises NoSuchThingError."""
+    """Return the ID of the shard's replica on a node. Raises NoSuchThingError if there is none."""
     number = cluster.node(node).node.id
     for replica in status.shard.replicas:
         if replica.node_id == number:
             return replica.replica_id
     there = " ".join(cluster.name(each.node_id) for each in status.shard.replicas)
     what = f"{node} has no replica of {describe.shard_name(status.shard.id)}"
-    raise NoSuchThingError(what, f"these have one: {there}")
+    raise NoSuchThingError(what, f"its replicas are on {there}")
 
 
 def _leader(cluster: ClusterStatus, status: cluster_pb2.ShardStatus) -> str:

@@ -1,4 +1,4 @@
-"""mailraft unsafe recover, drop-copies: recover shards whose majority is lost for good."""
+"""The `mailraft unsafe` commands, which recover shards that have permanently lost their quorum."""
 
 from __future__ import annotations
 
@@ -22,16 +22,18 @@ from mailraft.v1 import job_pb2
 from mailraft.wire import errors
 
 app = typer.Typer(
-    help="What can lose mail: recover, drop-copies.", no_args_is_help=True, rich_markup_mode=None
+    help="Operations that can lose mail: recover, drop-copies.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
 )
 
 
 _MEANING = """
-Everything up to COMMITTED is kept, and so is what the log has above it. What was acknowledged after
-NEWEST CHANGE, and only the lost replicas had, is lost: the replicas that are left cannot tell how
-much that is."""
+All entries up to COMMITTED are kept, as are later entries in the surviving log. Writes acknowledged
+after NEWEST CHANGE that only the lost replicas stored are lost; the surviving replicas cannot
+determine how many there were."""
 _MAKE_SURE = """Make sure that
-these nodes are stopped, or cannot come back with what is in their folders now."""
+these nodes are stopped, or cannot restart with their current data directories."""
 
 
 CopyOption = Annotated[
@@ -39,7 +41,7 @@ CopyOption = Annotated[
     typer.Option(
         "--copy",
         metavar="SHARD=COPY",
-        help="Continue from this copy: s3=n1, or s3=n1:quarantine. May be repeated.",
+        help="Recover from this copy: s3=n1, or s3=n1:quarantine. May be repeated.",
     ),
 ]
 
@@ -47,12 +49,13 @@ CopyOption = Annotated[
 @app.command()
 @admin_command
 async def recover(it: Session, copy: CopyOption = None, dry_run: DryRunOption = False) -> None:
-    """Recover shards that have lost the majority of their replicas for good. Can lose mail.
+    """Recover shards that have permanently lost their quorum.
 
-    Asks every node which copies are left. For each shard without a majority, and for the meta
-    group, it shows them, the one that would continue, and what that may lose. Then it asks you to
-    confirm which nodes are given up: their replicas never count again, and they must not come back
-    with their data. See docs/runbooks/quorum-lost.md. It can be run again.
+    This can lose mail. The command asks every node which copies it still has. For each shard
+    without a quorum, including the meta group, it shows the copies, the one that recovery would
+    use, and what may be lost. It then asks you to confirm which nodes are abandoned: their replicas
+    are excluded permanently, and they must not be restarted with their data. The command can safely
+    be run again. See docs/runbooks/quorum-lost.md.
 
     Example: mailraft unsafe recover --dry-run
     """
@@ -62,7 +65,7 @@ async def recover(it: Session, copy: CopyOption = None, dry_run: DryRunOption = 
         if not planned.lost:
             silent = ", ".join(map(planned.name, planned.silent))
             line = "nothing to recover: every shard has a leader or can elect one"
-            it.tell(line + (f"; silent: {silent}" if silent else ""), described)
+            it.tell(line + (f"; unreachable: {silent}" if silent else ""), described)
             return
         _tell_plan(it, planned)
         if dry_run or not planned.recoverable:
@@ -80,7 +83,7 @@ async def recover(it: Session, copy: CopyOption = None, dry_run: DryRunOption = 
             lost_bodies += missing
             if it.output is Output.TABLE:
                 without = f", without {missing} bodies that could not be read" if missing else ""
-                typer.echo(f"{describe.shard_name(lost.group)} goes on{without}")
+                typer.echo(f"{describe.shard_name(lost.group)} is available again{without}")
     job = await _healing(it)
     line = f"recovered {_names(recovered)} in {time.monotonic() - began_s:.1f} s"
     described |= {"job": job, "lost_bodies": lost_bodies}
@@ -92,10 +95,11 @@ async def recover(it: Session, copy: CopyOption = None, dry_run: DryRunOption = 
 @app.command("drop-copies")
 @admin_command
 async def drop_copies(it: Session, dry_run: DryRunOption = False) -> None:
-    """Delete the copies that nodes keep after a recovery. They may be the last ones of lost mail.
+    """Delete the replica copies that a recovery left behind.
 
-    `recover` deletes nothing: copies that it did not continue from stay in the folders of the
-    nodes. Drop them once no mail is missed. Refused while a shard has lost its majority.
+    `recover` deletes nothing: the copies that it did not use stay in the nodes' data directories.
+    They may hold the only copy of lost messages, so drop them only when you are sure that no mail
+    is missing. The command is rejected while any shard lacks a quorum.
 
     Example: mailraft unsafe drop-copies --dry-run
     """
@@ -104,7 +108,7 @@ async def drop_copies(it: Session, dry_run: DryRunOption = False) -> None:
         kept = [planned.place(node, name) for node, name in planned.kept]
         described: dict[str, object] = {"kept": kept}
         if not kept:
-            it.tell("no copies are kept", described)
+            it.tell("there are no copies to drop", described)
             return
         if planned.lost:
             names = _names(planned.lost)
@@ -121,13 +125,15 @@ async def drop_copies(it: Session, dry_run: DryRunOption = False) -> None:
 
 
 def _chosen(planned: Plan, choices: list[str]) -> Plan:
-    """choices: as CopyOption says."""
+    """Apply the --copy options (SHARD=NODE[:COPY]) to the recovery plan."""
     for each in choices:
         shard, _, place = each.partition("=")
         name, _, copy = place.partition(":")
         node = next((it.id for it in planned.map.nodes if it.name == name), None)
         if node is None:
-            raise typer.BadParameter(f"{each!r} names no copy: give s3=n1 or s3=n1:quarantine")
+            raise typer.BadParameter(
+                f"{each!r} does not identify a copy: use s3=n1 or s3=n1:quarantine"
+            )
         planned = planned.choose(shard_number(shard), node, copy)
     return planned
 
@@ -136,13 +142,13 @@ def _tell_plan(it: Session, planned: Plan) -> None:
     if it.output is not Output.TABLE:
         return
     silent = ", ".join(map(planned.name, planned.silent)) or "none"
-    typer.echo(f"nodes that do not answer: {silent}")
+    typer.echo(f"unreachable nodes: {silent}")
     rows: list[tuple[object, ...]] = []
     for lost in planned.lost:
         best = lost.survivor
         head = (describe.shard_name(lost.group), f"{lost.able}/{len(lost.voters)}")
         if best is None:
-            rows.append((*head, "nobody", "-", "-", "-", "all of it"))
+            rows.append((*head, "nobody", "-", "-", "-", "everything"))
             continue
         rows.append(
             (
@@ -154,7 +160,15 @@ def _tell_plan(it: Session, planned: Plan) -> None:
                 f"entries above {best.last_index}",
             )
         )
-    headers = ("SHARD", "CAN VOTE", "GOES ON", "LOG ENDS", "COMMITTED", "NEWEST CHANGE", "MAY LOSE")
+    headers = (
+        "SHARD",
+        "CAN VOTE",
+        "SURVIVOR",
+        "LAST INDEX",
+        "COMMITTED",
+        "NEWEST CHANGE",
+        "MAY LOSE",
+    )
     it.table(headers, rows)
     _tell_copies(it, planned)
     typer.echo(_MEANING)
@@ -165,8 +179,8 @@ def _tell_plan(it: Session, planned: Plan) -> None:
 
 
 def _tell_copies(it: Session, planned: Plan) -> None:
-    """All that is left, wherever it is and whatever has become of it."""
-    headers = ("SHARD", "COPY", "LOG ENDS", "APPLIED", "NEWEST CHANGE", "CONDITION")
+    """Print every surviving copy of the lost shards with its location and condition."""
+    headers = ("SHARD", "COPY", "LAST INDEX", "APPLIED", "NEWEST CHANGE", "CONDITION")
     rows: list[tuple[object, ...]] = [
         (
             describe.shard_name(lost.group),
@@ -190,19 +204,21 @@ def _end(copy: pb.SurveyedReplica) -> str:
 
 def _confirm(planned: Plan) -> None:
     wanted = f"give up {' '.join(map(planned.name, planned.given_up))}"
-    warning = f"\nTheir replicas of {_names(planned.recoverable)} never count again. {_MAKE_SURE}"
+    warning = (
+        f"\nTheir replicas of {_names(planned.recoverable)} are excluded permanently. {_MAKE_SURE}"
+    )
     typer.echo(warning, err=True)
     _confirm_typed(wanted)
 
 
 def _confirm_typed(wanted: str) -> None:
-    typed = typer.prompt(f"Type `{wanted}` to go on", default="", show_default=False, err=True)
+    typed = typer.prompt(f"Type `{wanted}` to continue", default="", show_default=False, err=True)
     if " ".join(str(typed).split()) != wanted:
         raise NotConfirmedError("nothing was done", f"type exactly: {wanted}")
 
 
 async def _end_moves(it: Session, group: int) -> None:
-    """A move that began before has chosen replicas of the old group."""
+    """Cancel the shard's unfinished moves, because they refer to replicas of the old Raft group."""
     for job in await it.operator.jobs(open_only=True):
         if job.spec.HasField("move") and job.spec.move.shard == group:
             with suppress(errors.JobFinishedError):
@@ -210,7 +226,7 @@ async def _end_moves(it: Session, group: int) -> None:
 
 
 async def _healing(it: Session) -> str:
-    """The job that gives shards their replicas back, as far as there are nodes for them."""
+    """Start a rebalance that restores the replica count where possible, and return its job ID."""
 
     async def begin() -> job_pb2.Job:
         return (await it.operator.rebalance()).job
@@ -222,13 +238,15 @@ async def _healing(it: Session) -> str:
 def _tell_what_next(planned: Plan, lost_bodies: int) -> None:
     steps = []
     if lost_bodies:
-        steps.append("mailraft check blobs names lost bodies; mailraft restore brings them back")
+        steps.append(
+            "list the lost bodies with mailraft check blobs, and recover them with mailraft restore"
+        )
     if planned.silent:
         steps.append("if fewer than three nodes are left, add some: mailraft node add ...")
         steps += [f"mailraft node remove {planned.name(n)} --force" for n in planned.silent]
     steps.append("mailraft rebalance start, once there are enough nodes")
-    steps.append("mailraft cluster status: until nothing is under-replicated")
-    steps.append("mailraft unsafe drop-copies, once no mail is missed")
+    steps.append("run mailraft cluster status until no shard is under-replicated")
+    steps.append("mailraft unsafe drop-copies, once you are sure that no mail is missing")
     for at, step in enumerate(steps, 1):
         typer.echo(f"  {at}. {step}")
 

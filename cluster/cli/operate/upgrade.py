@@ -1,4 +1,4 @@
-"""mailraft upgrade, downgrade: versions and the feature level (docs/upgrade.md)."""
+"""The `mailraft upgrade` and `mailraft downgrade` commands. See docs/upgrade.md."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from mailraft.cluster.ops import versions
 from mailraft.wire import errors, feature_levels
 
 app = typer.Typer(
-    help="The version of the cluster: status, finalize.",
+    help="Upgrade the cluster: status, finalize.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
 downgrade = typer.Typer(
-    help="Going back to the previous version: validate.",
+    help="Return to the previous version: validate.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -24,7 +24,7 @@ downgrade = typer.Typer(
 @app.command()
 @admin_command
 async def status(it: Session) -> None:
-    """Show what each node runs, what is enabled, and what comes next.
+    """Show node versions, the feature level and the next step.
 
     Example: mailraft upgrade status
     """
@@ -65,9 +65,10 @@ async def finalize(
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Enable the features of the new version. Nodes cannot go back to the old one then.
+    """Enable the features of the new version.
 
-    Refused while a node is too old, or does not answer; the error names it.
+    Afterwards nodes can no longer be downgraded. The command is rejected while a node runs an older
+    version or is unreachable, and the error names that node.
 
     Example: mailraft upgrade finalize --yes
     """
@@ -75,7 +76,10 @@ async def finalize(
     try:
         after = await it.operator.finalize(validate=True)
         if not dry_run and after > before:
-            question = f"Enable feature level {after}? No node can go back to a version before it."
+            question = (
+                f"Enable feature level {after}? Nodes can then not be downgraded to a version "
+                "that lacks it."
+            )
             it.confirm(question, yes=yes)
             after = await it.operator.finalize(after)
     except errors.UnimplementedError:
@@ -89,7 +93,9 @@ async def finalize(
 @downgrade.command()
 @admin_command
 async def validate(it: Session) -> None:
-    """Check whether nodes can go back to the previous version. Exit status 1: no.
+    """Check whether nodes can be downgraded to the previous version.
+
+    Exits with status 1 if they cannot.
 
     Example: mailraft downgrade validate
     """
@@ -101,4 +107,4 @@ async def validate(it: Session) -> None:
     if reasons:
         it.tell(f"not possible: {'; '.join(reasons)}", described)
         raise typer.Exit(ExitCode.FAILED)
-    it.tell(f"possible, node by node, to {oldest} or newer: feature level {level}", described)
+    it.tell(f"possible, one node at a time, to {oldest} or newer: feature level {level}", described)

@@ -1,1 +1,1 @@
-"""Commands that start processes, and prepare what they start with."""
+"""The CLI commands that start processes and prepare their configuration and certificates."""

@@ -1,4 +1,4 @@
-"""mailraft certs: the private authority of a cluster and its certificates."""
+"""The `mailraft certs` commands, which manage a cluster's private CA and its certificates."""
 
 from __future__ import annotations
 
@@ -17,12 +17,17 @@ app = typer.Typer(
     help="Certificates: init, issue, list, rotate.", no_args_is_help=True, rich_markup_mode=None
 )
 
-FolderOption = Annotated[Path, typer.Option("--dir", metavar="FOLDER", help="Where they are.")]
-DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would be made.")]
+FolderOption = Annotated[
+    Path, typer.Option("--dir", metavar="FOLDER", help="Certificate directory.")
+]
+DryRunOption = Annotated[
+    bool, typer.Option("--dry-run", help="Show which certificates would be issued.")
+]
 DEFAULT_FOLDER = Path(".mailraft/certs")
 _NEXT = {
     Step.TRUST: "next: copy ca.pem to every host, then: mailraft certs rotate --authority sign",
-    Step.SIGN: "next: copy ca.pem and its certificates to every host, then: --authority forget",
+    Step.SIGN: "next: copy ca.pem and each host's certificates to every host, then: mailraft certs "
+    "rotate --authority forget",
     Step.FORGET: "last: copy ca.pem to every host",
 }
 
@@ -30,43 +35,57 @@ _NEXT = {
 @app.command()
 def init(
     folder: FolderOption = DEFAULT_FOLDER,
-    nodes: Annotated[int, typer.Option(min=0, help="Make node-1 to node-N.")] = 3,
+    nodes: Annotated[int, typer.Option(min=0, help="Issue certificates for node-1 to node-N.")] = 3,
     host: Annotated[
-        list[str], typer.Option("--host", help="One more name or address; may be repeated.")
+        list[str],
+        typer.Option("--host", help="Additional host name or IP address; may be repeated."),
     ] = [],  # noqa: B006  # typer copies it
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Make an authority and certificates, where they are missing. Keep ca.key safe.
+    """Create a certificate authority and any missing certificates.
+
+    Keep ca.key secret.
 
     Example: mailraft certs init --dir certs --nodes 3 --host mail.example.org
     """
     with guarded(output):
         made = authority.ensure(folder, authority.names_of(range(1, nodes + 1)), hosts=host)
-    line = f"made in {folder}: {', '.join(made)}" if made else f"all are in {folder} already"
+    line = (
+        f"created in {folder}: {', '.join(made)}"
+        if made
+        else f"all certificates already exist in {folder}"
+    )
     tell(output, line, {"folder": str(folder), "made": made})
 
 
 @app.command()
 def issue(
-    name: Annotated[str, typer.Argument(help="File name, and who it is in the audit log.")],
-    role: Annotated[Role, typer.Option("--role", help="What it may call.")] = Role.SERVICE,
+    name: Annotated[
+        str, typer.Argument(help="Certificate name, used for its files and in the audit log.")
+    ],
+    role: Annotated[
+        Role,
+        typer.Option("--role", help="Role that determines which methods the certificate may call."),
+    ] = Role.SERVICE,
     folder: FolderOption = DEFAULT_FOLDER,
     host: Annotated[
-        list[str], typer.Option("--host", help="One more name or address; may be repeated.")
+        list[str],
+        typer.Option("--host", help="Additional host name or IP address; may be repeated."),
     ] = [],  # noqa: B006  # typer copies it
     accounts: Annotated[
         list[str],
         typer.Option(
             "--accounts",
             metavar="PATTERN",
-            help="Accounts that a service is limited to, * for anything; may be repeated.",
+            help="Restrict a service to the accounts that match this pattern (* is a wildcard); "
+            "may be repeated.",
             show_default="all",
         ),
     ] = [],  # noqa: B006  # as above
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Make one certificate, in place of the one by that name.
+    """Issue a certificate, replacing any with the same name.
 
     Example: mailraft certs issue imap-1 --role gateway --dir certs
 
@@ -83,15 +102,20 @@ def rotate(
     folder: FolderOption = DEFAULT_FOLDER,
     step: Annotated[
         Step | None,
-        typer.Option("--authority", help="A step to a new authority.", show_default=False),
+        typer.Option(
+            "--authority",
+            help="Perform this step of replacing the certificate authority.",
+            show_default=False,
+        ),
     ] = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Make every certificate again. Processes take them up without a restart.
+    """Reissue all certificates.
 
-    A new authority takes three steps: trust, sign, forget. Give every host the files of one step
-    before you take the next.
+    Running processes reload them without a restart. Replacing the certificate authority takes three
+    steps: trust, sign and forget. Distribute the files of one step to every host before you start
+    the next.
 
     Example: mailraft certs rotate --dir certs
 
@@ -108,13 +132,13 @@ def rotate(
 
 
 def _tell_made(folder: Path, made: list[str], output: Output, *, dry_run: bool) -> None:
-    line = f"{'would be ' * dry_run}made in {folder}: {', '.join(made)}"
+    line = f"{'would be ' * dry_run}created in {folder}: {', '.join(made)}"
     tell(output, line, {"folder": str(folder), "made": made, "dry_run": dry_run})
 
 
 @app.command("list")
 def list_(folder: FolderOption = DEFAULT_FOLDER, output: OutputOption = Output.TABLE) -> None:
-    """List certificates with the days that are left.
+    """List the certificates and the days until they expire.
 
     Example: mailraft certs list --dir certs
     """

@@ -1,4 +1,4 @@
-"""mailraft config: what processes start with. Makes the first map, and checks settings."""
+"""The `mailraft config` commands: check process settings and write the initial cluster map."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from mailraft.v1 import cluster_pb2
 
 app = typer.Typer(
-    help="What processes start with: check, map.", no_args_is_help=True, rich_markup_mode=None
+    help="Process configuration: check, map.", no_args_is_help=True, rich_markup_mode=None
 )
 
 
 class Kind(enum.StrEnum):
-    """Which process the settings are for."""
+    """The type of process that a configuration file is for."""
 
     NODE = "node"
     ROUTER = "router"
@@ -36,21 +36,22 @@ class Kind(enum.StrEnum):
 def check(
     file: Annotated[
         Path | None,
-        typer.Argument(metavar="FILE", help="Settings (TOML). Default: the environment alone."),
+        typer.Argument(
+            metavar="FILE", help="Configuration file (TOML). Default: only the environment."
+        ),
     ] = None,
     kind: Annotated[
-        Kind | None, typer.Option(help="Kind of process.  [default: as the settings say]")
+        Kind | None, typer.Option(help="Process type.  [default: inferred from the settings]")
     ] = None,
-    show: Annotated[
-        bool, typer.Option("--show", help="Print each value, and where it came from.")
-    ] = False,
+    show: Annotated[bool, typer.Option("--show", help="Print each value and its source.")] = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Check the settings of a process, without starting it.
+    """Check the settings of a process without starting it.
 
-    Checks the files, certificates, folders and addresses that they name too. Reads FILE and the
-    environment (MAILRAFT_*) as the process would, so run it as the same user. Reports the first
-    error with its setting. Exit status 0: good, 2: not.
+    Also checks the files, certificates, directories and addresses that the settings refer to. The
+    command reads FILE and the environment (MAILRAFT_*) as the process would, so run it as the same
+    user. It reports the first error and the setting that causes it. The exit status is 0 if the
+    settings are valid, and 2 otherwise.
 
     Example: mailraft config check /etc/mailraft/node-1.toml --show
     """
@@ -77,21 +78,24 @@ def check(
 
 @app.command("map")
 def make_map(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The new file.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The map file to create.")],
     node: Annotated[
         list[str],
         typer.Option(
-            "--node", metavar="NUMBER=HOST:PORT[@ZONE]", help="A node; once for each of them."
+            "--node",
+            metavar="NUMBER=HOST:PORT[@ZONE]",
+            help="A node of the cluster; repeat for each node.",
         ),
     ],
     shards: Annotated[
-        int, typer.Option(min=1, max=4096, help="How many: cannot be changed later.")
+        int, typer.Option(min=1, max=4096, help="Number of shards; cannot be changed later.")
     ] = 64,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Write the map that a new cluster begins with. Give the same file to all its processes.
+    """Write the initial map of a new cluster.
 
-    Replicas of a shard go to nodes of different zones, and never to one host (by HOST).
+    Give the same file to every process of the cluster. The replicas of a shard are placed in
+    different zones, and never on the same HOST.
 
     Example: mailraft config map map.json --node 1=h1:7400@a --node 2=h2:7400@b
     """
@@ -101,8 +105,11 @@ def make_map(
     with guarded(output):
         cluster_map = mapfile.make([_node(each) for each in node], shards)
         if file.exists():
-            hint = "a running cluster's must stay; name another file for a new one"
-            raise SettingsError(f"{file} is there already", hint)
+            hint = (
+                "the map of a running cluster must not change; choose another file for a new "
+                "cluster"
+            )
+            raise SettingsError(f"{file} already exists", hint)
         try:
             mapfile.save(file, cluster_map)
         except OSError as error:
@@ -113,7 +120,7 @@ def make_map(
 
 
 def _node(text: str) -> cluster_pb2.Node:
-    """A node of NUMBER=HOST:PORT[@ZONE]. On loopback each counts as a host of its own."""
+    """Parse NUMBER=HOST:PORT[@ZONE] into a node. Each loopback node counts as a separate host."""
     from mailraft.cluster.control.topology.addresses import is_loopback, split_address
     from mailraft.cluster.errors import SettingsError
     from mailraft.v1 import cluster_pb2
@@ -123,9 +130,9 @@ def _node(text: str) -> cluster_pb2.Node:
     try:
         host, _ = split_address(address)
         if not 0 < int(number) < 2**32:
-            raise ValueError("the number must be from 1 on")
+            raise ValueError("the node number must be between 1 and 4294967295")
     except ValueError as error:
-        raise SettingsError(f"bad --node {text!r}: {error}") from None
+        raise SettingsError(f"invalid --node {text!r}: {error}") from None
     return cluster_pb2.Node(
         id=int(number),
         name=f"n{number}",
@@ -152,9 +159,9 @@ def _summary(loaded: ProcessSettings) -> str:
     from mailraft.cluster.process.settings import NodeSettings, ServerSettings
 
     if isinstance(loaded, NodeSettings):
-        return f"node n={loaded.node} listens {loaded.listen_address} data {loaded.data_dir}"
+        return f"node n={loaded.node} listen {loaded.listen_address} data {loaded.data_dir}"
     if isinstance(loaded, ServerSettings):
-        return f"router listens {loaded.listen_address} map {loaded.map_file}"
+        return f"router listen {loaded.listen_address} map {loaded.map_file}"
     return "gateway"
 
 

@@ -1,4 +1,4 @@
-"""mailraft node, router and gateway: one process in the foreground."""
+"""The commands `mailraft node`, `router` and `gateway`, which run one process in the foreground."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ConfigOption = Annotated[
     typer.Option(
         "--config",
         metavar="FILE",
-        help="Settings (TOML); MAILRAFT_* in the environment override them.",
+        help="Configuration file (TOML). MAILRAFT_* environment variables override it.",
         show_default=False,
     ),
 ]
@@ -48,7 +48,7 @@ def node(config: ConfigOption = None, with_parent: ParentOption = False) -> None
 
 
 def router(config: ConfigOption = None, with_parent: ParentOption = False) -> None:
-    """Run one router until SIGTERM or Ctrl-C.
+    """Run a router until SIGTERM or Ctrl-C.
 
     Example: mailraft router --config /etc/mailraft/router.toml
     """
@@ -63,7 +63,7 @@ def router(config: ConfigOption = None, with_parent: ParentOption = False) -> No
 
 
 def gateway(config: ConfigOption = None, with_parent: ParentOption = False) -> None:
-    """Run one gateway for mail programs and mail servers until SIGTERM or Ctrl-C.
+    """Run an IMAP and LMTP gateway until SIGTERM or Ctrl-C.
 
     Example: mailraft gateway --config /etc/mailraft/gateway.toml
     """

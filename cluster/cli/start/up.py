@@ -1,4 +1,4 @@
-"""mailraft up: a cluster on this machine until Ctrl-C."""
+"""The `mailraft up` command, which runs a cluster on this machine until Ctrl-C."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 DEFAULT_PORT = 7400
 IMAP_PORT, LMTP_PORT = 1143, 2424
 WATCH_S = 0.5
-# A process that ended is started again, unless it does so all the time.
+# A process that exits is restarted, unless the restarts become too frequent.
 RESTART_DELAY_S = 2.0
 RESTARTS_MAX = 5
 RESTARTS_WINDOW_S = 60.0
@@ -32,44 +32,45 @@ RESTARTS_WINDOW_S = 60.0
 
 def up(
     nodes: Annotated[
-        int | None, typer.Option(min=1, help="Number of nodes of a new cluster.  [default: 3]")
+        int | None, typer.Option(min=1, help="Number of nodes in a new cluster.  [default: 3]")
     ] = None,
     shards: Annotated[
-        int | None, typer.Option(min=1, help="Number of shards of a new cluster.  [default: 8]")
+        int | None, typer.Option(min=1, help="Number of shards in a new cluster.  [default: 8]")
     ] = None,
     folder: Annotated[
-        Path, typer.Option("--dir", help="Folder for data, certificates and logs.")
+        Path, typer.Option("--dir", help="Directory for data, certificates and logs.")
     ] = LOCAL_FOLDER,
     port: Annotated[
         int | None,
         typer.Option(
             min=0,
             max=65_535,
-            help="Port of the router; 0: any. The nodes get those after it.  [default: 7400, or a "
-            "free one]",
+            help="Router port; 0 picks a free one. The nodes use the following ports.  [default: "
+            "7400, or a free port]",
         ),
     ] = None,
     imap_port: Annotated[
-        int, typer.Option(min=0, max=65_535, help="Port for mail programs; 0: any.")
+        int, typer.Option(min=0, max=65_535, help="IMAP port; 0 picks a free one.")
     ] = IMAP_PORT,
     lmtp_port: Annotated[
-        int, typer.Option(min=0, max=65_535, help="Port for mail servers; 0: any.")
+        int, typer.Option(min=0, max=65_535, help="LMTP port; 0 picks a free one.")
     ] = LMTP_PORT,
     insecure: Annotated[
-        bool, typer.Option("--insecure", help="Plain text, no certificates.")
+        bool, typer.Option("--insecure", help="Run without TLS or certificates.")
     ] = False,
-    log_level: Annotated[LogLevel, typer.Option(help="Level of the logs.")] = LogLevel.INFO,
+    log_level: Annotated[LogLevel, typer.Option(help="Log level.")] = LogLevel.INFO,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Start a cluster on this machine; Ctrl-C stops it. Its data stays in --dir.
+    """Run a local cluster until Ctrl-C.
 
-    That is nodes, a router, and a gateway for mail programs (IMAP) and mail servers (LMTP).
+    Starts the nodes, a router, and a gateway for mail clients (IMAP) and mail servers (LMTP). The
+    data is kept in --dir between runs.
 
     Example: mailraft up --nodes 3 --shards 8 --port 7400
     """
     from mailraft.cluster.ops.local.cluster import LocalOptions
 
-    if find_spec("rocksdict") is None:  # told here, and not in the log of a node
+    if find_spec("rocksdict") is None:  # Report this here rather than in a node's log.
         raise ModuleNotFoundError(name="rocksdict")
     with guarded(output):
         options = LocalOptions(
@@ -97,8 +98,9 @@ async def _run(folder: Path, options: LocalOptions, output: Output) -> None:
         for node in cluster.left_out:
             data = cluster.data_folder(node)
             typer.echo(
-                f"n{node} is left out: {data} is not there. If its data is lost for good, make an "
-                "empty folder there: it takes everything from the others",
+                f"n{node} is not started: {data} does not exist. If its data is permanently "
+                "lost, create an empty directory there, and the node will copy its data "
+                "from the others",
                 err=True,
             )
         waiting = asyncio.ensure_future(stop.wait())
@@ -110,10 +112,10 @@ async def _run(folder: Path, options: LocalOptions, output: Output) -> None:
             except NotReadyError as error:
                 if not cluster.left_out or cluster.ended():
                     raise
-                # What is left stays up: it is needed to go on without the others.
+                # Keep the remaining nodes running, because a recovery needs them.
                 typer.echo(
-                    f"{error}. If the nodes that are left out are lost for good: mailraft unsafe "
-                    f"recover{_connection_options(cluster)}",
+                    f"{error}. If the nodes that were not started are permanently lost: "
+                    f"mailraft unsafe recover{_connection_options(cluster)}",
                     err=True,
                 )
             else:
@@ -125,7 +127,7 @@ async def _run(folder: Path, options: LocalOptions, output: Output) -> None:
         if output is Output.TABLE:
             typer.echo("stopping", err=True)
     if output is Output.TABLE:
-        typer.echo("stopped; the data stays in " + str(folder), err=True)
+        typer.echo("stopped; the data is kept in " + str(folder), err=True)
 
 
 def _tell(cluster: LocalCluster, folder: Path, took_s: float, output: Output) -> None:
@@ -156,15 +158,15 @@ def _tell(cluster: LocalCluster, folder: Path, took_s: float, output: Output) ->
         f"ready after {took_s:.1f} s: {counts}, router at {address}\n"
         f"  data and logs   {folder}\n"
         f'  Python          AsyncClient("{address}", {certs})\n'
-        f"  mail programs   IMAP at {cluster.imap_address}, security: {security}\n"
-        "                  user name: alice, and the password that this asks for:\n"
+        f"  mail clients    IMAP at {cluster.imap_address}, security: {security}\n"
+        "                  log in as alice, with the password that you set with:\n"
         f"                  mailraft account password alice{here}\n"
         f"  mail servers    LMTP at {cluster.lmtp_address}\n"
         f"  try             mailraft cluster status{here}\n"
         f"                  mailraft account create alice{here}\n"
         f"                  mailraft mail deliver message.eml --to alice{here}\n"
         f"                  mailraft mail list alice{here}\n"
-        "Ctrl-C stops it."
+        "Press Ctrl-C to stop."
     )
 
 
@@ -174,14 +176,14 @@ def _connection_options(cluster: LocalCluster) -> str:
 
 
 async def _watch(cluster: LocalCluster, stop: asyncio.Event) -> None:
-    """Start processes that end again, until told to stop."""
+    """Restart child processes that exit, until `stop` is set."""
     from mailraft.cluster.ops.local.child import describe_exit
 
     restarts: deque[float] = deque(maxlen=RESTARTS_MAX)
     while not await _stops_within(stop, WATCH_S):
         for child in cluster.ended():
             how = f"{child.name} {describe_exit(child.exit_status)}"
-            typer.echo(f"{how} (log: {child.log_path}); starting it again", err=True)
+            typer.echo(f"{how} (log: {child.log_path}); restarting it", err=True)
             _count(restarts, child)
             if await _stops_within(stop, RESTART_DELAY_S):
                 return
@@ -201,8 +203,8 @@ def _count(restarts: deque[float], child: Child) -> None:
     now = time.monotonic()
     if len(restarts) == RESTARTS_MAX and now - restarts[0] < RESTARTS_WINDOW_S:
         raise NotReadyError(
-            f"{child.name} and others ended {RESTARTS_MAX} times within a minute:"
-            f" {child.log_tail()}",
-            f"its whole log is {child.log_path}",
+            f"processes exited {RESTARTS_MAX} times within a minute, most recently "
+            f"{child.name}: {child.log_tail()}",
+            f"the full log is {child.log_path}",
         )
     restarts.append(now)
