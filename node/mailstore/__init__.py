@@ -1,5 +1,6 @@
-"""Mail as a deterministic state machine: apply(view, entry) -> (effects, replies), and the queries.
+"""The deterministic state machine that stores mail, and the queries that read its state.
 
-Pure: no clock, no randomness, no I/O but the view, no MIME parsing. Times, ids and what was
-parsed from headers come in the command.
+Applying a log entry to a view of the state yields the effects to write and one reply per command.
+This package is pure: it uses no clock, no randomness and no I/O other than the view, and it does
+not parse MIME. Times, ids and parsed header data arrive in the command.
 """

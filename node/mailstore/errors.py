@@ -1,4 +1,4 @@
-"""Errors of the state machine and its queries."""
+"""Errors raised by the mail state machine and its queries."""
 
 from __future__ import annotations
 
@@ -9,17 +9,22 @@ from google.protobuf.message import Message
 from mailraft.internal.v1 import command_pb2
 from mailraft.v1 import error_pb2
 
-REPLY_MAX_BYTES = 3 * 1024 * 1024  # of one command about messages that were there before
+# The size limit of the reply to one command about existing messages.
+REPLY_MAX_BYTES = 3 * 1024 * 1024
 
 
 class UnknownFormatError(Exception):
-    """The log holds what this version does not know: the replica stops itself, it never guesses."""
+    """A log entry has a format or a command that this version does not support.
+
+    The replica stops instead of guessing what the entry means.
+    """
 
 
 class Refused(Exception):
-    """A command or query that the store declines, with the reason of the public API.
+    """The mail store rejected a command or a query, with an error reason of the public API.
 
-    `metadata` has numbers for the error's details, named as the public detail's fields.
+    `metadata` holds numeric error details, named like the fields of the public error detail
+    message.
     """
 
     def __init__(
@@ -46,7 +51,9 @@ def bad_field(message: str) -> Refused:
 
 def limit_reached(name: str, maximum: int) -> Refused:
     return Refused(
-        error_pb2.ERROR_REASON_LIMIT_REACHED, f"at most {maximum} {name}", {"max": maximum}
+        error_pb2.ERROR_REASON_LIMIT_REACHED,
+        f"limit reached: at most {maximum} {name}",
+        {"max": maximum},
     )
 
 
@@ -55,6 +62,9 @@ def mailbox_not_found(message: str) -> Refused:
 
 
 def check_reply(outcome: Message) -> None:
-    """Refuses what would be too long an answer. Only keywords without end get there."""
+    """Raise LIMIT_REACHED if a command's result is too large to be sent as a reply.
+
+    Only messages with an extreme amount of keyword text can reach this limit.
+    """
     if outcome.ByteSize() > REPLY_MAX_BYTES:
-        raise limit_reached("bytes of an answer: select fewer messages", REPLY_MAX_BYTES)
+        raise limit_reached("bytes per reply; select fewer messages", REPLY_MAX_BYTES)

@@ -1,4 +1,4 @@
-"""The state machine: decodes log entries, runs their commands in order, collects what changed."""
+"""The mail state machine, which decodes log entries and runs their commands in order."""
 
 from __future__ import annotations
 
@@ -29,27 +29,33 @@ from mailraft.node.mailstore.messages import (
 )
 from mailraft.node.mailstore.transaction import Context, Transaction
 
-# Behind so many unusual commands of an entry the native core is not asked again: each time it looks
-# at all that follow.
+# After this many commands of an entry have fallen back to Python, the native core is not called
+# again for that entry, because each call examines all remaining commands.
 UNUSUAL_COMMANDS_MAX = 4
 
 _Run = Callable[[Context, Any], command_pb2.Reply]
 
 
 class MailStateMachine:
-    """Implements StateMachine for mail. Holds no state of its own: all of it is in the view.
+    """The implementation of the StateMachine interface for mail.
 
-    Commands are mailraft.internal.v1.Command, replies mailraft.internal.v1.Reply: a refusal is a
-    reply too. What raises is what must stop the replica: UnknownFormatError, or damaged bytes.
+    The object is stateless; all state is in the view. Commands are mailraft.internal.v1.Command
+    messages and replies are mailraft.internal.v1.Reply messages. A rejected command also produces a
+    reply. An exception (UnknownFormatError, or a decoding error from corrupt data) means that the
+    replica must stop.
 
-    native: the native core, if there is one, runs the usual commands. The bytes are the same.
+    If `native` is true and the native core is available, it runs the common commands. Both
+    implementations write identical bytes.
     """
 
     def __init__(self, *, native: bool = True) -> None:
         self._native = native
 
     def apply(self, view: View, entry: Entry) -> Applied:
-        """Effects and replies of one entry. Entries that carry no commands change nothing."""
+        """Run the commands of one log entry, and return their effects and replies.
+
+        An entry that contains no commands has no effects.
+        """
         if entry.kind is not EntryKind.COMMAND:
             return Applied(())
         done = native_run.run(view, entry) if self._native else None
@@ -57,7 +63,9 @@ class MailStateMachine:
             return Applied(native_run.rows_of(done), tuple(done.replies[:]))
         batch = command_pb2.CommandBatch.FromString(entry.payload)
         if batch.format != rules.FORMAT:
-            raise UnknownFormatError(f"entry {entry.index}: command format {batch.format}")
+            raise UnknownFormatError(
+                f"log entry {entry.index} has the unsupported command format {batch.format}"
+            )
         txn, commands = Transaction(view), batch.commands
         replies: list[command_pb2.Reply] = []
         unusual = 0
@@ -74,19 +82,20 @@ class MailStateMachine:
         return Applied(txn.effects(), tuple(replies))
 
     def encode(self, commands: Sequence[Proposal]) -> tuple[bytes, tuple[bytes, ...]]:
-        """One entry's payload and bodies. Finishes each command: which bodies are its own, and what
-        threads its messages.
+        """Encode a batch of proposed commands as the payload and the bodies of one log entry.
 
-        Raises ValueError for what apply would stop at: the proposer is broken, not the log.
+        Each command is completed with the range of bodies that belongs to it and with the thread
+        keys of its messages. Raises ValueError for a command that would stop the replicas when
+        applied, so that a bug in the proposer cannot enter the log.
         """
         batch = command_pb2.CommandBatch(format=rules.FORMAT)
         bodies: list[bytes] = []
         for proposal in commands:
             command = proposal.command
             if not isinstance(command, command_pb2.Command):
-                raise TypeError(f"a proposal holds a Command, not {type(command).__name__}")
+                raise TypeError(f"a proposal must contain a Command, not {type(command).__name__}")
             if command.WhichOneof("action") not in _ACTIONS:
-                raise ValueError("a command says what to do")
+                raise ValueError("the command has no supported action")
             copy = batch.commands.add()
             copy.CopyFrom(command)
             copy.body_base = len(bodies)
@@ -115,7 +124,7 @@ def _handle(context: Context, command: command_pb2.Command) -> command_pb2.Reply
     action = command.WhichOneof("action") or ""
     if action not in _ACTIONS:
         raise UnknownFormatError(
-            f"entry {context.entry_index}: a command that this version does not know"
+            f"log entry {context.entry_index} contains a command that this version does not support"
         )
     shard_clock.check_request_id(command.request_id, context.now_ms)
     if command.HasField("incarnation") and not incarnations.is_repeated_deletion(
@@ -126,7 +135,7 @@ def _handle(context: Context, command: command_pb2.Command) -> command_pb2.Reply
     match action:
         case "deliver":
             return delivery.deliver(context, command)
-        case "read_barrier":  # that it was applied is the answer
+        case "read_barrier":  # The caller only needs to know that the entry was applied.
             return command_pb2.Reply(format=rules.FORMAT, barrier=command_pb2.BarrierReply())
         case _ if action in _REPEATABLE:
             return _whole(context, _REPEATABLE[action], command)
@@ -135,7 +144,7 @@ def _handle(context: Context, command: command_pb2.Command) -> command_pb2.Reply
 
 
 def _whole(context: Context, run: _Run, asked: Any) -> command_pb2.Reply:
-    """Runs all or nothing."""
+    """Run a command handler inside a savepoint, so that it takes effect fully or not at all."""
     context.txn.begin()
     reply = run(context, asked)
     context.txn.commit()
@@ -143,7 +152,7 @@ def _whole(context: Context, run: _Run, asked: Any) -> command_pb2.Reply:
 
 
 def _once(context: Context, command: command_pb2.Command, action: str) -> command_pb2.Reply:
-    """Runs a command about one account all or nothing, and only the first time it is sent."""
+    """Run a command on one account atomically, or return the stored reply if it is a retry."""
     outcome, run = _OF_ONE_ACCOUNT[action]
     asked = getattr(command, action)
     account = rules.account_key(asked.account_id)
@@ -166,7 +175,7 @@ def _once(context: Context, command: command_pb2.Command, action: str) -> comman
     return reply
 
 
-# By field of a command: the field of its outcome in a reply, and the function that runs it.
+# Maps a command's action field to the outcome field of its reply and to its handler.
 _OF_ONE_ACCOUNT: dict[str, tuple[str, _Run]] = {
     "create_account": ("account", accounts.create_account),
     "update_account": ("account", accounts.update_account),
@@ -184,9 +193,11 @@ _OF_ONE_ACCOUNT: dict[str, tuple[str, _Run]] = {
     "set_password": ("login", logins.set_password),
     "set_alias": ("login", logins.set_alias),
 }
-# These are remembered across incarnations: a late retry must not delete the account's successor.
+# The request ids of these commands stay valid across incarnations of an account, because a late
+# retry must not delete a new account with the same name.
 _OF_THE_NAME = frozenset({"create_account", "delete_account", "set_alias"})
-# Commands that may be run again: what they do is remembered in rows of its own.
+# These commands are idempotent without a stored reply, because their own rows record their
+# progress.
 _REPEATABLE: dict[str, _Run] = {
     "do_chore": do_chore.do,
     "begin_upload": uploads.begin,

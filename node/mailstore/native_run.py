@@ -1,4 +1,4 @@
-"""Has the native core run commands of an entry, and reads for it the rows that it wants."""
+"""Runs the commands of a log entry in the native core, and reads the rows that it requests."""
 
 from __future__ import annotations
 
@@ -9,15 +9,20 @@ from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.native.library import core
 
-# Deliveries take two calls: for rows, and for the result. A change by UID takes five, since each
-# row names the next.
+# Deliveries need two calls to the native core: one to request rows and one for the result. A change
+# by UID needs five, because each row determines the next key.
 CALLS_MAX = 12
 _SLOT_BYTES = keys.U16.size
 _NO_SLOT = bytes(_SLOT_BYTES)
 
 
 def run(view: View, entry: Entry, first: int = 0) -> NativeApplied | None:
-    """What the commands from `first` up to the next unusual one do. Changes nothing."""
+    """Run a log entry's commands in the native core, starting with the command at `first`.
+
+    The native core stops at the first command that needs the Python implementation. The result
+    contains the rows to write; nothing is written here. Returns None if the native core cannot be
+    used.
+    """
     rows = NativeRows()
     rows.index, rows.first = entry.index, first
     for _ in range(CALLS_MAX):
@@ -49,7 +54,11 @@ def rows_of(done: NativeApplied) -> Rows:
 
 
 def _in_slots(wanted: list[bytes], slots: dict[bytes, bytes]) -> list[bytes]:
-    """The keys as they are stored. slots: by the prefix that the core assumed."""
+    """Return the requested keys with their real hash slots filled in.
+
+    `slots` maps each account prefix that the native core assumed, which has slot 0, to the real
+    slot.
+    """
     return [
         slot + key[_SLOT_BYTES:]
         if (slot := slots.get(key[: keys.ACCOUNT_HEADER_BYTES + key[_SLOT_BYTES]]))

@@ -1,11 +1,10 @@
-"""Raises every counter of a shard that was forced to go on without its majority.
+"""Raises all counters of a shard that was forced to continue after losing its majority.
 
-Lost entries may have used MODSEQs, UIDs, and numbers of messages and mailboxes. Used again, they
-would stand for other mail: to a client that remembers a state, a UID or an id, and to a restore of
-a backup. So every counter is raised above them, and states from before are refused as too old.
-
-Accounts that only lost entries had made are created again as another incarnation, which begins
-at 1.
+The lost log entries may have assigned MODSEQs, UIDs, message numbers and mailbox numbers. If these
+were assigned again, they would mean different messages to a client that has cached them and to a
+restore from backup. Every counter is therefore raised above the values that may have been lost, and
+earlier states are rejected as too old. An account that existed only in lost entries is created
+again as a new incarnation, whose counters start at 1.
 """
 
 from __future__ import annotations
@@ -17,15 +16,18 @@ from mailraft.node.common.interfaces import Effect, Put, View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 
-# More than were lost of one mailbox, or of one account, while its shard was on its way to be.
+# Upper bounds on the values that one mailbox or one account can have assigned in lost log entries.
 UIDS_LOST_MAX = 1 << 20
 MAILBOXES_LOST_MAX = 1 << 16
 UID_VALIDITIES_LOST_MAX = 1 << 16
 
 
 def effects(view: View, floor: int) -> tuple[Effect, ...]:
-    """Raises MODSEQs and message numbers to `floor`, which lost entries did not reach; UIDs and
-    numbers of mailboxes, which have 32 bits, by what may have been lost.
+    """Return the writes that raise the counters of all accounts in a shard.
+
+    MODSEQs and message numbers are raised to `floor`, which the lost entries cannot have reached.
+    UIDs and mailbox numbers have only 32 bits, so they are raised by the number of values that may
+    have been lost.
     """
     return tuple(Put(key, value) for key, value in _raised(view, floor))
 
@@ -33,7 +35,7 @@ def effects(view: View, floor: int) -> tuple[Effect, ...]:
 def _raised(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:
     at = b""
     while True:
-        # The record of an account is the first of its rows, and those of its mailboxes follow.
+        # The account record is the first row of an account, and its mailbox records follow.
         rows = view.scan(at, keys.SHARD_ROWS)
         key, stored = next(rows, (b"", b""))
         if not key:
@@ -54,7 +56,10 @@ def _raised(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _modseq_above(modseq: int, floor: int) -> int:
-    """An import that kept UIDs may have raised the account's MODSEQ above the floor already."""
+    """Return a MODSEQ that is higher than any that the lost log entries can have assigned.
+
+    An import that preserved UIDs may already have raised the account's MODSEQ above the floor.
+    """
     return floor if modseq < floor else modseq + floor
 
 
@@ -64,7 +69,8 @@ def _account(stored: bytes, floor: int, modseq: int) -> bytes:
     record.next_message = floor
     record.next_mailbox = _above(record.next_mailbox, MAILBOXES_LOST_MAX)
     record.last_uid_validity = _above(record.last_uid_validity, UID_VALIDITIES_LOST_MAX)
-    # Changes up to here can no longer be asked for; they are trimmed with the next that are due.
+    # Earlier changes can no longer be requested. Their records are removed by the next scheduled
+    # trim.
     record.trim_due_ms = 0
     return record.SerializeToString(deterministic=True)
 
@@ -84,5 +90,8 @@ def _tombstone(stored: bytes, floor: int) -> bytes:
 
 
 def _above(number: int, lost: int) -> int:
-    """Half of what is left at most: there are numbers to give after any count of forces."""
+    """Return a 32-bit counter raised by `lost`, but by at most half of its remaining range.
+
+    The cap leaves values to assign after any number of forced recoveries.
+    """
     return number + min(lost, (rules.UINT32_MAX - number) // 2)

@@ -1,8 +1,9 @@
-"""Limits and formats that the state machine enforces.
+"""The limits and formats that the state machine enforces.
 
-Part of what a log entry means: a replica with another number here would build another state. So
-they do not follow mailraft.wire.limits, which an edit may raise; a unit test holds the two
-together, and changing one here takes a command of its own behind a feature level.
+These values are part of the meaning of a log entry: a replica with a different value would reach a
+different state. They are therefore not imported from mailraft.wire.limits, where a limit may be
+raised; a unit test compares the two modules. Changing a value here requires a new command behind a
+feature level.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.errors import bad_field, limit_reached
 
-FORMAT = 1  # of the log commands and of the records written here
+FORMAT = 1  # The format version of the log commands and of the stored records.
 
 ACCOUNT_ID_MAX_BYTES = 255
 MAILBOX_NAME_MAX_BYTES = 255
@@ -40,57 +41,68 @@ REQUEST_ID_FUTURE_MS = 10 * 60 * 1000
 REQUEST_BUCKET_MS = 3600 * 1000
 REQUESTS_PER_SHARD_MAX = 50_000_000
 
-BODY_MAX_BYTES = 1 << 40  # far above any message, so that sums stay far below 64 bits
+BODY_MAX_BYTES = 1 << 40  # Far larger than any message, yet small enough that sums fit in 64 bits.
 
-# How long an expunged message can be undeleted where neither mailbox nor account says.
+# How long an expunged message can be undeleted if neither its mailbox nor its account sets a
+# window.
 UNDELETE_WINDOW_DEFAULT_MS = 7 * 24 * 3600 * 1000
-FORGET_STEP_MS = 3600 * 1000  # expunged messages are forgotten at most this late
-RETENTION_PERIOD_MS = 3600 * 1000  # between two looks at a mailbox that has a rule
-# Changes and vanished UIDs can be asked for 30 days at least; a day more costs little.
+FORGET_STEP_MS = 3600 * 1000  # Expunged messages are purged at most this long after they expire.
+RETENTION_PERIOD_MS = 3600 * 1000  # The interval at which a mailbox's retention rule is applied.
+# Changes and vanished UIDs are guaranteed for 30 days, and an extra day is a cheap margin.
 CHANGES_KEPT_MS = 31 * 24 * 3600 * 1000
-TRIM_STEP_MS = 24 * 3600 * 1000  # between two looks at the changes of an account
+TRIM_STEP_MS = 24 * 3600 * 1000  # The minimum interval between two trims of an account's history.
 BODY_GRACE_MS = 3600 * 1000
 UID_PAIRS_PER_COMMAND_MAX = 1_000
 
 UPLOAD_MAX_BYTES = 50 * 1024 * 1024
 UPLOAD_PART_MAX_BYTES = 1024 * 1024
-# Of every part but the last: so that the size of a blob says whether it has several parts.
+# The minimum size of every part except the last. A blob up to this size is known to have one part.
 UPLOAD_PART_MIN_BYTES = 64 * 1024
-UPLOADS_PER_ACCOUNT_MAX = 100  # unfinished, or without a message that refers to them
+# This counts uploads that are incomplete or not yet referenced by a message.
+UPLOADS_PER_ACCOUNT_MAX = 100
 UPLOAD_WINDOW_MS = 24 * 3600 * 1000
-LATEST_MS = 1 << 62  # no time lies behind it, and sums with it stay below 64 bits
+LATEST_MS = 1 << 62  # The latest representable time. Sums with it fit in 64 bits.
 
 UINT32_MAX = 0xFFFF_FFFF
-TIME_MAX_MS = (1 << 48) - 1  # the greatest in a UUIDv7 (RFC 9562 section 5.7)
+TIME_MAX_MS = (1 << 48) - 1  # The highest timestamp of a UUIDv7 (RFC 9562 section 5.7).
 
 SEEN = "$seen"  # RFC 8621 section 4.1.1; IMAP \Seen
 
-# RFC 8621 section 4.1.1: printable ASCII but ( ) { ] % * " \ (so an atom of RFC 9051 section 9).
+# RFC 8621 section 4.1.1 allows printable ASCII except ( ) { ] % * " \, which makes a keyword an
+# atom of RFC 9051 section 9.
 _KEYWORD = re.compile(r"[!#$&\'+-\[^-z|}~]{1,255}")
-# C0, DEL and C1. Written out: what unicodedata says depends on the version of Python.
+# The C0 controls, DEL and the C1 controls. They are listed explicitly because the results of
+# unicodedata depend on the Python version.
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
 
 
 def account_key(account_id: str) -> bytes:
-    """The bytes of an account id; refuses what cannot be part of a key."""
+    """Encode an account id for use in storage keys. Raises BAD_FIELD if its length is invalid."""
     encoded = account_id.encode()
     if not 1 <= len(encoded) <= ACCOUNT_ID_MAX_BYTES:
-        raise bad_field(f"account_id: 1 to {ACCOUNT_ID_MAX_BYTES} bytes, not {len(encoded)}")
+        raise bad_field(
+            f"account_id: must be 1 to {ACCOUNT_ID_MAX_BYTES} bytes long, not {len(encoded)}"
+        )
     return encoded
 
 
 def mailbox_name(name: str) -> bytes:
-    """The bytes of a mailbox name. Compared as they are: neither folded nor normalised here."""
+    """Validate and encode a mailbox name, without case folding or Unicode normalization."""
     encoded = name.encode()
     if not 1 <= len(encoded) <= MAILBOX_NAME_MAX_BYTES:
-        raise bad_field(f"name: 1 to {MAILBOX_NAME_MAX_BYTES} bytes, not {len(encoded)}")
+        raise bad_field(
+            f"name: must be 1 to {MAILBOX_NAME_MAX_BYTES} bytes long, not {len(encoded)}"
+        )
     if _CONTROL.search(name):
         raise bad_field("name: control characters are not allowed")
     return encoded
 
 
 def keywords(asked: Sequence[str]) -> list[str]:
-    """Lower case, sorted, each once: keywords ignore case (RFC 9051 section 2.3.2)."""
+    """Validate keywords and return them in lower case, sorted and without duplicates.
+
+    Keywords are case-insensitive (RFC 9051 section 2.3.2).
+    """
     if not asked:
         return []
     folded = sorted({_keyword(keyword) for keyword in asked})
@@ -100,25 +112,31 @@ def keywords(asked: Sequence[str]) -> list[str]:
 
 def check_keyword_count(count: int) -> None:
     if count > KEYWORDS_PER_MESSAGE_MAX:
-        raise limit_reached("keywords a message", KEYWORDS_PER_MESSAGE_MAX)
+        raise limit_reached("keywords per message", KEYWORDS_PER_MESSAGE_MAX)
 
 
 @functools.lru_cache(maxsize=4096)
 def _keyword(keyword: str) -> str:
     if not _KEYWORD.fullmatch(keyword):
-        raise bad_field(f"keywords: {keyword[:64]!r} is not a keyword")
+        raise bad_field(f"keywords: {keyword[:64]!r} is not a valid keyword")
     return keyword.lower()
 
 
 def attributes(asked: Iterable[record_pb2.Attribute]) -> list[record_pb2.Attribute]:
-    """Sorted by key; refuses a key twice, and more or longer ones than the bounds."""
+    """Validate attributes and return them sorted by key.
+
+    Duplicate keys, too many attributes and oversized keys or values are rejected.
+    """
     found: dict[str, str] = {}
     for attribute in asked:
         longest = max(len(attribute.key.encode()), len(attribute.value.encode()))
         if not attribute.key or longest > ATTRIBUTE_MAX_BYTES:
-            raise bad_field(f"attributes: 1 to {ATTRIBUTE_MAX_BYTES} bytes each")
+            raise bad_field(
+                "attributes: keys must not be empty, and keys and values must be at most "
+                f"{ATTRIBUTE_MAX_BYTES} bytes long"
+            )
         if attribute.key in found:
-            raise bad_field(f"attributes: {attribute.key[:64]!r} comes twice")
+            raise bad_field(f"attributes: the key {attribute.key[:64]!r} appears twice")
         found[attribute.key] = attribute.value
     if len(found) > ATTRIBUTES_MAX:
         raise limit_reached("attributes", ATTRIBUTES_MAX)

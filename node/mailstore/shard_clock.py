@@ -1,8 +1,8 @@
-"""The shard's clock, and the remembered answer of each request_id.
+"""The shard's logical clock, and the stored replies that make retried requests idempotent.
 
-The clock is the highest time of any command applied: it never falls, and it is the only time the
-state machine knows. A request_id carries its own time (UUIDv7, RFC 9562 section 5.7), so the id
-alone says whether its answer is still remembered.
+The clock is the highest time of any applied command. It never goes back, and it is the only time
+that the state machine uses. A request_id contains its creation time (UUIDv7, RFC 9562 section 5.7),
+so the id itself shows whether its reply can still be stored.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ from mailraft.v1 import error_pb2
 
 
 def advance(txn: Transaction, time_ms: int) -> int:
-    """Moves the clock to time_ms, unless it is there already; returns the time in force.
+    """Advance the shard's clock to `time_ms` if that is later, and return the clock's value.
 
-    When that enters a new bucket, what fell out of the window is forgotten: one range delete.
+    When the clock enters a new time bucket, the stored replies that have left the deduplication
+    window are removed with one range deletion.
     """
     clock = txn.read(keys.SHARD_CLOCK, record_pb2.ClockRecord)
     time_ms = min(time_ms, rules.TIME_MAX_MS)
@@ -34,29 +35,33 @@ def advance(txn: Transaction, time_ms: int) -> int:
 
 
 def check_request_id(request_id: bytes, now_ms: int) -> None:
-    """Refuses what is no UUIDv7, and what the memory does not cover. Empty is allowed."""
+    """Reject a request id that is not a UUIDv7 or whose time is outside the accepted window.
+
+    An empty request id is allowed.
+    """
     if not request_id:
         return
     if len(request_id) != 16 or request_id[6] >> 4 != 7 or request_id[8] >> 6 != 2:
-        raise bad_field("request_id: not a UUIDv7 of 16 bytes")
+        raise bad_field("request_id: must be a 16-byte UUIDv7")
     time_ms = int.from_bytes(request_id[:6])
     if time_ms < now_ms - rules.REQUEST_ID_WINDOW_MS:
         raise Refused(
             error_pb2.ERROR_REASON_REQUEST_ID_TOO_OLD,
-            "request_id is older than replies are remembered; nothing was done now",
+            "request_id is older than the deduplication window; this attempt was not executed",
             {"window_ms": rules.REQUEST_ID_WINDOW_MS},
         )
     if time_ms > now_ms + rules.REQUEST_ID_FUTURE_MS:
-        raise bad_field("request_id: its time lies in the future")
+        raise bad_field("request_id: its timestamp is in the future; check the client's clock")
 
 
 def recall(
     txn: Transaction, request_id: bytes, account: bytes, fingerprint: bytes
 ) -> record_pb2.RequestRecord | None:
-    """What this request answered before; None when it is new and there is room to remember it.
+    """Return the stored result of a retried request, or None if the request is new.
 
-    Raises REQUEST_ID_REUSED for other content, OVERLOADED when the memory is full: nothing is
-    ever forgotten before its time to make room.
+    Raises REQUEST_ID_REUSED if the id was used with different content. Raises OVERLOADED for a new
+    request if the shard stores the maximum number of results, because results are never evicted
+    early.
     """
     record = lookup(txn, request_id, account)
     if record is None:
@@ -67,7 +72,7 @@ def recall(
 
 
 def lookup(view: View, request_id: bytes, account: bytes) -> record_pb2.RequestRecord | None:
-    """Returns the stored record of a request, if there is one."""
+    """Return the stored record of a request, or None if there is none."""
     if not request_id:
         return None
     stored = view.get(keys.request(_bucket_of(request_id), request_id, account))
@@ -75,17 +80,19 @@ def lookup(view: View, request_id: bytes, account: bytes) -> record_pb2.RequestR
 
 
 def check_capacity(txn: Transaction, request_id: bytes) -> None:
-    """Raises OVERLOADED if a new request cannot be remembered."""
+    """Raise OVERLOADED if the shard has no capacity to store the result of another request."""
     clock = txn.read(keys.SHARD_CLOCK, record_pb2.ClockRecord) if request_id else None
     if clock is not None and clock.request_count >= rules.REQUESTS_PER_SHARD_MAX:
         raise Refused(
-            error_pb2.ERROR_REASON_OVERLOADED, "the shard remembers as many requests as it may"
+            error_pb2.ERROR_REASON_OVERLOADED,
+            "the shard's table of recent request ids is full; retry later",
         )
 
 
 def remembered(view: View, request_id: bytes, account: bytes) -> record_pb2.RequestRecord | None:
-    """What is known of this request; None: it was not done. Raises REQUEST_ID_TOO_OLD where that is
-    no longer remembered.
+    """Return the stored result of a request, or None if the request has not been executed.
+
+    Raises REQUEST_ID_TOO_OLD if results of that age are no longer stored.
     """
     stored = view.get(keys.SHARD_CLOCK)
     clock = record_pb2.ClockRecord.FromString(stored or b"")
@@ -94,9 +101,9 @@ def remembered(view: View, request_id: bytes, account: bytes) -> record_pb2.Requ
 
 
 def remember(txn: Transaction, request_id: bytes, account: bytes, record: bytes) -> None:
-    """Keeps an answer (a RequestRecord) until the id's bucket has left the window.
+    """Store a request's result (a serialized RequestRecord) for the deduplication window.
 
-    Refusals are not kept: they changed nothing, and a retry may find the cause removed.
+    Rejections are not stored: they changed nothing, and a retry may succeed once the cause is gone.
     """
     bucket = _bucket_of(request_id)
     txn.put(keys.request(bucket, request_id, account), record)
@@ -108,13 +115,13 @@ def remember(txn: Transaction, request_id: bytes, account: bytes, record: bytes)
 def request_id_reused() -> Refused:
     return Refused(
         error_pb2.ERROR_REASON_REQUEST_ID_REUSED,
-        "request_id was used in this account with other content",
+        "request_id was already used in this account for a different request",
     )
 
 
 def _forget(txn: Transaction, clock: record_pb2.ClockRecord, oldest: int) -> None:
     first = clock.oldest_bucket
-    # No more rows than a window has buckets, however far the clock jumps.
+    # This scans at most one row per bucket of the window, however far the clock jumps.
     for key, value in txn.scan(keys.request_count(first), keys.request_count(oldest)):
         clock.request_count -= record_pb2.RequestBucketRecord.FromString(value).request_count
         txn.delete(key)

@@ -1,9 +1,9 @@
-"""The transaction of one log entry: its commands read what they wrote before it is committed.
+"""The write buffer of one log entry, through which its commands read their own writes.
 
-One transaction a log entry, on the shard's view. begin() sets a savepoint for a command; commit()
-keeps what it wrote, rollback() leaves nothing of it. Records are kept decoded, copied once by a
-command that changes them, and serialized once at the end of the entry. (No record has a map, so
-that its bytes are the same wherever it is serialized: tests/golden holds that.)
+Each log entry has one transaction on top of the shard's view. begin() sets a savepoint for a
+command, commit() keeps the command's writes, and rollback() discards them. Records stay decoded,
+are copied once by each command that modifies them, and are serialized once at the end of the entry.
+No record has a map field, so serialization is deterministic; tests/golden verifies this.
 """
 
 from __future__ import annotations
@@ -18,25 +18,26 @@ from mailraft.node.common.interfaces import Delete, DeleteBody, DeleteRange, Eff
 from mailraft.node.mailstore import rules
 
 M = TypeVar("M", bound=Message)
-_Value = bytes | Message | None  # None: deleted
+_Value = bytes | Message | None  # None marks a deleted key.
 _NOWHERE = object()
 _FIRST = itemgetter(0)
 
 
 class Transaction:
-    """Implements View."""
+    """A View that buffers the writes of one log entry on top of another view."""
 
     __slots__ = ("_before", "_bodies", "_kept", "_ranges", "_view", "_writes")
 
     def __init__(self, view: View) -> None:
         self._view = view
         self._kept: dict[bytes, _Value] = {}
-        self._writes = self._kept  # since the last begin(): what was written
-        self._ranges: tuple[DeleteRange, ...] = ()  # removed from the view before writes are made
+        self._writes = self._kept  # The writes since the last begin().
+        # Key ranges that are deleted from the view before the writes are applied.
+        self._ranges: tuple[DeleteRange, ...] = ()
         self._bodies: tuple[DeleteBody, ...] = ()
-        self._before: tuple[Any, ...] | None = None  # what rollback() goes back to
+        self._before: tuple[Any, ...] | None = None  # The state that rollback() restores.
 
-    # ---- reading
+    # ---- Reading ---------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         value = self._find(key)
@@ -46,18 +47,21 @@ class Transaction:
         return [self.get(key) for key in wanted]
 
     def read(self, key: bytes, kind: type[M]) -> M | None:
-        """The record under key, maybe shared with other readers: not to be changed."""
+        """Return the record stored under `key`, or None. It is shared and must not be modified."""
         value = self._find(key)
         return kind.FromString(value) if type(value) is bytes else value  # type: ignore[return-value]  # keys have one kind of record each
 
     def wrote(self, key: bytes) -> bool:
-        """Whether it was written here, whatever is in the view."""
+        """Return whether this transaction has written or deleted `key`."""
         return key in self._writes or key in self._kept
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """As View.scan. Writes made after the call are not seen."""
+        """Iterate over the rows with start <= key < end, including this transaction's writes.
+
+        Writes that are made after this call are not visible to the iterator.
+        """
         found = {
             key: value
             for writes in (self._kept, self._writes)
@@ -68,7 +72,7 @@ class Transaction:
         return _merged(self._view.scan(start, end, reverse=reverse), changed, self._ranges, reverse)
 
     def _find(self, key: bytes) -> _Value:
-        """What lies under key now."""
+        """Return the current value of `key`, from the buffered writes or else from the view."""
         value = self._writes.get(key, _NOWHERE)
         if value is _NOWHERE:
             value = self._kept.get(key, _NOWHERE)
@@ -78,10 +82,13 @@ class Transaction:
                 return self._view.get(key)
         return value  # type: ignore[return-value]  # _NOWHERE is ruled out
 
-    # ---- writing
+    # ---- Writing ---------------------------------------------------------------------------------
 
     def edit(self, key: bytes, kind: type[M]) -> M | None:
-        """The record under key, to change in place until the next begin(), if there is one."""
+        """Return the record stored under `key` for editing in place, or None if there is none.
+
+        The record may be modified until the next begin().
+        """
         own = self._writes.get(key)
         if type(own) is kind:
             return own
@@ -97,9 +104,9 @@ class Transaction:
         return own
 
     def edit_or_new(self, key: bytes, kind: type[M], *, never_stored: bool = False) -> M:
-        """The record under key to change in place, or a new one.
+        """Return the record stored under `key` for editing in place, creating it if necessary.
 
-        `never_stored`: the key cannot be in the view, so it is not looked up there.
+        Pass `never_stored` to skip the lookup in the view if the key cannot exist there.
         """
         own = None if never_stored and not self.wrote(key) else self.edit(key, kind)
         if own is None:
@@ -108,11 +115,11 @@ class Transaction:
         return own
 
     def put(self, key: bytes, value: bytes | Message) -> None:
-        """Writes a value; a record may still be changed in place until the next begin()."""
+        """Write a value. A record may still be modified in place until the next begin()."""
         self._writes[key] = value
 
     def put_all(self, rows: Mapping[bytes, _Value]) -> None:
-        """As put() for each; None: as delete()."""
+        """Write several rows. A value of None deletes its key."""
         self._writes.update(rows)
 
     def delete(self, key: bytes) -> None:
@@ -125,18 +132,18 @@ class Transaction:
         else:
             for key in [key for key in self._writes if start <= key < end]:
                 del self._writes[key]
-        self._kept = kept  # another dict: rollback() may need the one before
+        self._kept = kept  # A new dict is used because rollback() may need the previous one.
         self._ranges = (*self._ranges, DeleteRange(start, end))
 
     def delete_body(self, index: int, ordinal: int) -> None:
-        """Removes a body itself. Nothing of the state may name it any more."""
+        """Delete a message body from storage. No row may refer to the body any longer."""
         self._bodies = (*self._bodies, DeleteBody(index, ordinal))
 
-    # ---- all or nothing
+    # ---- Savepoints ------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Set a savepoint."""
-        assert self._before is None, "savepoints are not nested"
+        assert self._before is None, "savepoints cannot be nested"
         self._before = self._kept, self._ranges, self._bodies
         self._writes = {}
 
@@ -145,15 +152,18 @@ class Transaction:
         self._writes, self._before = self._kept, None
 
     def rollback(self) -> None:
-        """To the savepoint, if there is one."""
+        """Discard the writes since the savepoint, if one is set."""
         if self._before is not None:
             self._kept, self._ranges, self._bodies = self._before
             self._writes, self._before = self._kept, None
 
-    # ---- ending
+    # ---- Finishing the transaction ---------------------------------------------------------------
 
     def effects(self) -> tuple[Effect, ...]:
-        """Ranges in the order they were removed, then single keys in key order, then bodies."""
+        """Return the buffered writes as effects for the storage engine.
+
+        Range deletions come first, then single keys in key order, then deletions of bodies.
+        """
         rows = [
             Put(key, value) if type(value) is bytes else _effect(key, value)
             for key, value in sorted(self._kept.items(), key=_FIRST)
@@ -180,7 +190,10 @@ def _merged(
     ranges: tuple[DeleteRange, ...],
     reverse: bool,
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Two ordered runs as one; `changed` (in scan order) wins over below, None hides."""
+    """Merge the rows of the underlying view with buffered writes, both in scan order.
+
+    A value in `changed` overrides the view, and None hides the row. So do the deleted `ranges`.
+    """
     own = iter(changed)
     mine = next(own, None)
     for key, value in below:
@@ -200,12 +213,12 @@ def _merged(
 
 
 class Context(NamedTuple):
-    """A command's transaction, time and entry."""
+    """The environment in which one command runs: its transaction, log entry, time and limits."""
 
     txn: Transaction
-    entry_index: int  # new bodies lie under it
-    now_ms: int  # the shard's clock
+    entry_index: int  # Bodies that arrive with the command are stored under this log index.
+    now_ms: int  # The value of the shard's clock.
     body_base: int
     body_count: int
-    undelete_window_ms: int  # where account and mailbox do not say
-    step_messages: int  # that one step of upkeep takes at most
+    undelete_window_ms: int  # The default for accounts and mailboxes that set no undelete window.
+    step_messages: int  # The maximum number of messages that one maintenance step processes.

@@ -1,1 +1,1 @@
-"""Commands about accounts and mailboxes."""
+"""State machine commands that create, update and delete accounts and mailboxes."""

@@ -1,4 +1,4 @@
-"""One account while a command changes it: its record, its new MODSEQ, and its change record."""
+"""Tracks the changes that one command makes to an account, and assigns their MODSEQ."""
 
 from __future__ import annotations
 
@@ -24,9 +24,12 @@ _Object = tuple[record_pb2.ObjectKind.ValueType, int]
 _Change = tuple[record_pb2.ChangeKind.ValueType, int]
 
 
-@functools.lru_cache(maxsize=8192)  # several times a command
+@functools.lru_cache(maxsize=8192)  # Cached because each command calls it several times.
 def prefix_of(account_id: str) -> bytes:
-    """What the keys of an account begin with; BAD_FIELD when it is no account id."""
+    """Return the prefix of all storage keys of an account.
+
+    Raises BAD_FIELD if `account_id` is not a valid account id.
+    """
     return keys.account_prefix(slot_of(account_id), rules.account_key(account_id))
 
 
@@ -42,11 +45,11 @@ def state_of(record: record_pb2.AccountRecord) -> command_pb2.AccountState:
 
 
 class AccountChange:
-    """Opens an account for one command.
+    """An account that is opened for modification by one command.
 
-    The command gets one MODSEQ, above every earlier one of the account (RFC 7162 section 3.1),
-    for all that it changes: so no state between lets a reader see half of it. A command that
-    changes nothing uses none.
+    All changes of the command share one MODSEQ, which is higher than every earlier MODSEQ of the
+    account (RFC 7162 section 3.1), so a reader can never see half of a command. A command that
+    changes nothing does not consume a MODSEQ.
     """
 
     __slots__ = ("_changes", "_doomed", "context", "modseq", "prefix", "record", "txn")
@@ -66,16 +69,19 @@ class AccountChange:
         self.record = record
         self.modseq = record.modseq + 1
         self._doomed: frozenset[int] | None = None
-        # What happened, and the thread of a message. In order of the first change, so that the
-        # record is the same on every replica.
+        # The kind of change of each object and, for a message, its thread. Entries are in the order
+        # of their first change, so the change record is identical on every replica.
         self._changes: dict[_Object, _Change] = {}
 
     def check_state(self, asked: command_pb2.AccountState) -> None:
-        """Refuses unless the account is still at this state (RFC 8620 section 5.3, ifInState)."""
+        """Raise STATE_MISMATCH unless the account is still in the expected state.
+
+        This implements ifInState of RFC 8620 section 5.3.
+        """
         if asked != state_of(self.record):
             raise Refused(
                 error_pb2.ERROR_REASON_STATE_MISMATCH,
-                "the account is at another state",
+                "the account state does not match the expected state",
                 {
                     "restore_epoch": self.record.restore_epoch,
                     "creation_index": self.record.creation_index,
@@ -84,13 +90,13 @@ class AccountChange:
             )
 
     def check_object(self, asked: command_pb2.AccountState, object_modseq: int, what: str) -> None:
-        """Refuses unless an object is still the one that an etag named."""
+        """Raise ETAG_MISMATCH if an object was modified after the caller read its etag."""
         record = self.record
         now = (record.restore_epoch, record.creation_index, object_modseq)
         if (asked.restore_epoch, asked.creation_index, asked.modseq) != now:
             raise Refused(
                 error_pb2.ERROR_REASON_ETAG_MISMATCH,
-                f"the {what} was changed since",
+                f"etag mismatch: the {what} was modified after it was read",
                 {
                     "restore_epoch": record.restore_epoch,
                     "creation_index": record.creation_index,
@@ -99,15 +105,18 @@ class AccountChange:
             )
 
     def skip_to(self, floor: int) -> None:
-        """Gives the command a MODSEQ above the floor. Call it before anything is changed.
+        """Raise the command's MODSEQ above `floor`.
 
-        The history below the floor counts as trimmed: a client with a lower MODSEQ may have it from
-        another server, whose expunges are not on record here, and must resynchronize in full.
+        Call this before making any change.
+
+        The history below the floor is treated as trimmed. A client with a lower MODSEQ may have
+        obtained it from another server, whose expunges are not recorded here, so that client must
+        resynchronize in full.
         """
         self.modseq = max(self.modseq, floor + 1)
         self.record.trimmed_modseq = max(self.record.trimmed_modseq, floor)
 
-    # ---- what changes
+    # ---- Recording changes -----------------------------------------------------------------------
 
     def created(
         self, kind: record_pb2.ObjectKind.ValueType, number: int, *, thread: int = 0
@@ -124,7 +133,7 @@ class AccountChange:
         self._changes[kind, number] = _DESTROYED, thread
 
     def message_changed(self, message: record_pb2.MessageRecord) -> None:
-        """Of a record that edit_message() gave."""
+        """Stamp a message that was edited in place with the new MODSEQ and record the update."""
         message.modseq = self.modseq
         self.updated(_MESSAGE, message.message)
 
@@ -132,21 +141,24 @@ class AccountChange:
     def changed(self) -> bool:
         return bool(self._changes)
 
-    # ---- what is in it
+    # ---- Looking up mailboxes --------------------------------------------------------------------
 
     def mailbox(self, number: int) -> record_pb2.MailboxRecord | None:
-        """A mailbox to change in place; the caller says what happened with updated()."""
+        """Return a mailbox record for editing in place, or None if it does not exist.
+
+        The caller must report its modification with record_updated().
+        """
         return self.txn.edit(keys.mailbox_record(self.prefix, number), record_pb2.MailboxRecord)
 
     def existing_mailbox(self, number: int) -> record_pb2.MailboxRecord:
-        """As mailbox(); refuses with MAILBOX_NOT_FOUND."""
+        """Return a mailbox record for editing in place, or raise MAILBOX_NOT_FOUND."""
         mailbox = self.mailbox(number)
         if mailbox is None:
             raise mailbox_not_found("no such mailbox")
         return mailbox
 
     def read_mailbox(self, number: int) -> record_pb2.MailboxRecord:
-        """As existing_mailbox(), not to be changed."""
+        """Return a mailbox record that must not be modified, or raise MAILBOX_NOT_FOUND."""
         key = keys.mailbox_record(self.prefix, number)
         mailbox = self.txn.read(key, record_pb2.MailboxRecord)
         if mailbox is None:
@@ -166,28 +178,33 @@ class AccountChange:
 
     @property
     def doomed(self) -> frozenset[int]:
-        """Mailboxes that are deleted, though not all of their messages know it yet."""
+        """The numbers of deleted mailboxes whose messages have not all been removed yet."""
         if self._doomed is None:
             self._doomed = being_cleared(self.txn, self.prefix, self.record)
         return self._doomed
 
-    # ---- ending
+    # ---- Finishing the command -------------------------------------------------------------------
 
     def next_uid_validity(self) -> int:
-        """Above every UIDVALIDITY of the account before (RFC 9051 section 2.3.1.1): the time in
-        seconds as the RFC proposes, or the next number.
+        """Allocate a UIDVALIDITY that is higher than every earlier one of the account.
+
+        The value is the current time in seconds, as RFC 9051 section 2.3.1.1 suggests, or the
+        previous value plus one if that is higher.
         """
         seconds = self.context.now_ms // 1000
         following = self.record.last_uid_validity + 1
         if following > rules.UINT32_MAX:
-            raise Refused(error_pb2.ERROR_REASON_LIMIT_REACHED, "no UIDVALIDITY is left")
+            raise Refused(
+                error_pb2.ERROR_REASON_LIMIT_REACHED,
+                "the account has exhausted its UIDVALIDITY values",
+            )
         self.record.last_uid_validity = (
             max(following, seconds) if seconds <= rules.UINT32_MAX else following
         )
         return self.record.last_uid_validity
 
     def close(self) -> command_pb2.AccountState:
-        """Writes the change record, raises the account's MODSEQ to it; the state afterwards."""
+        """Write the change record, advance the account's MODSEQ and return the new state."""
         if self._changes:
             self.record.modseq = self.modseq
             change = record_pb2.ChangeRecord()
@@ -205,7 +222,7 @@ class AccountChange:
 
 
 class _AboutAccount(Protocol):
-    """A command of one account, with a precondition."""
+    """A command that applies to one account and can have an `if_in_state` precondition."""
 
     account_id: str
 
@@ -216,7 +233,7 @@ class _AboutAccount(Protocol):
 
 
 def open_account(context: Context, command: _AboutAccount) -> AccountChange:
-    """The account that a command names, at the state that it wants, if any."""
+    """Open the account that a command names, and check its `if_in_state` precondition."""
     account = AccountChange(context, prefix_of(command.account_id))
     if command.HasField("if_in_state"):
         account.check_state(command.if_in_state)

@@ -1,11 +1,13 @@
-"""DeleteAccount, and what is left of an account afterwards.
+"""The DeleteAccount command, and the removal of a deleted account's data.
 
-The account record goes at once, so no call finds the account. A tombstone with its last state
-stays, for ever: it costs 50 bytes, and a later account of the name begins above it, with a later
-incarnation, higher UIDVALIDITYs (RFC 9051 section 2.3.1.1) and message numbers never given before.
+The account record is deleted immediately, so no later call finds the account. A tombstone of about
+50 bytes keeps its last state permanently. A later account with the same name starts above that
+state: it has a later incarnation, higher UIDVALIDITY values (RFC 9051 section 2.3.1.1) and message
+numbers that were never used before.
 
-References to bodies are given back message by message, 1,000 a command; the other rows then go in
-one range. Until that is done no account of the name can be created (OVERLOADED: come again).
+References to bodies are released message by message, up to 1,000 per command, and the remaining
+rows are then removed with one range deletion. Until that has finished, creating an account with the
+same name fails with the retryable error OVERLOADED.
 """
 
 from __future__ import annotations
@@ -24,13 +26,15 @@ from mailraft.v1 import error_pb2
 
 
 def delete(context: Context, command: command_pb2.DeleteAccount) -> command_pb2.Reply:
-    """The reply's state is the last one of this incarnation."""
+    """Delete an account. The reply contains the final state of the deleted incarnation."""
     account = open_account(context, command)
     record, prefix = account.record, account.prefix
     if command.HasField("if_object"):
         account.check_object(command.if_object, record.object_modseq, "account")
     if record.used_messages and not command.force:
-        raise Refused(error_pb2.ERROR_REASON_ACCOUNT_NOT_EMPTY, "the account holds messages")
+        raise Refused(
+            error_pb2.ERROR_REASON_ACCOUNT_NOT_EMPTY, "the account still contains messages"
+        )
     tombstone = record_pb2.AccountTombstone(
         format=rules.FORMAT,
         restore_epoch=record.restore_epoch,
@@ -50,9 +54,10 @@ def delete(context: Context, command: command_pb2.DeleteAccount) -> command_pb2.
 
 
 def clear(context: Context, prefix: bytes) -> bool:
-    """Gives back what a step of messages of a deleted account refer to; whether there are more.
+    """Remove one batch of a deleted account's messages, and return whether more remain.
 
-    Chores of the account that are still queued find no account, and go by themselves.
+    The messages release their bodies. Maintenance tasks that are still queued for the account find
+    no account when they run, and remove themselves.
     """
     txn, now_ms, left = context.txn, context.now_ms, context.step_messages
     start = keys.message_record(prefix)
@@ -71,7 +76,8 @@ def clear(context: Context, prefix: bytes) -> bool:
     if left <= 0:
         return True
     txn.delete_range(*keys.account_rows(prefix))
-    txn.delete(keys.account_record(prefix))  # named, for who listens to it
+    # Deleted by key as well, so that watchers of this key are notified.
+    txn.delete(keys.account_record(prefix))
     tombstone = txn.edit(keys.tombstone(prefix), record_pb2.AccountTombstone)
     assert tombstone is not None
     tombstone.clearing = False
@@ -79,10 +85,15 @@ def clear(context: Context, prefix: bytes) -> bool:
 
 
 def earlier_life(txn: Transaction, prefix: bytes) -> record_pb2.AccountTombstone | None:
-    """What a new account of the name begins above. Refuses while the old one is not cleared."""
+    """Return the tombstone of a deleted account with this key prefix, if there is one.
+
+    A new account starts its counters above those of the tombstone. Raises OVERLOADED while the data
+    of the deleted account is still being removed.
+    """
     tombstone = txn.read(keys.tombstone(prefix), record_pb2.AccountTombstone)
     if tombstone is not None and tombstone.clearing:
         raise Refused(
-            error_pb2.ERROR_REASON_OVERLOADED, "the deleted account of that id is being removed"
+            error_pb2.ERROR_REASON_OVERLOADED,
+            "a deleted account with this id is still being removed; retry later",
         )
     return tombstone

@@ -1,4 +1,4 @@
-"""Creating accounts and mailboxes, and changing accounts."""
+"""The CreateAccount, UpdateAccount and CreateMailbox commands."""
 
 from __future__ import annotations
 
@@ -15,18 +15,25 @@ from mailraft.v1 import common_pb2, error_pb2
 _ACCOUNT = record_pb2.OBJECT_KIND_ACCOUNT
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
 
-INBOX = 1  # the number of every account's first mailbox
+INBOX = 1  # The number of every account's first mailbox.
 _NO_ROLE = common_pb2.MAILBOX_ROLE_UNSPECIFIED
 
 
 def create_account(context: Context, command: command_pb2.CreateAccount) -> command_pb2.Reply:
-    """An account with an INBOX and nothing else; above all that an earlier one of the name was."""
+    """Create an account that contains only an empty INBOX.
+
+    If an account with the same name existed before, the counters start above its last values.
+    """
     prefix = prefix_of(command.account_id)
     key = keys.account_record(prefix)
     if context.txn.get(key) is not None:
-        raise Refused(error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an account of that id exists")
+        raise Refused(
+            error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an account with this id already exists"
+        )
     if context.txn.get(logins.alias_key(command.account_id)) is not None:
-        raise Refused(error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an alias of that name exists")
+        raise Refused(
+            error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an alias with this name already exists"
+        )
     earlier = account_delete.earlier_life(context.txn, prefix)
     record = record_pb2.AccountRecord(
         format=rules.FORMAT,
@@ -43,7 +50,8 @@ def create_account(context: Context, command: command_pb2.CreateAccount) -> comm
     )
     if earlier is not None:
         record.restore_epoch = max(command.restore_epoch, earlier.restore_epoch)
-        # Deleted and created within one entry it must still be another life.
+        # An account that is deleted and recreated within one log entry must still be a new
+        # incarnation.
         record.creation_index = max(context.entry_index, earlier.creation_index + 1)
         record.last_uid_validity = max(command.last_uid_validity, earlier.last_uid_validity)
         record.next_message = earlier.next_message
@@ -60,7 +68,10 @@ def create_account(context: Context, command: command_pb2.CreateAccount) -> comm
 
 
 def update_account(context: Context, command: command_pb2.UpdateAccount) -> command_pb2.Reply:
-    """Changes limits and attributes. A quota below what is used only refuses additions."""
+    """Update the quotas, the undelete window and the attributes of an account.
+
+    A quota below the current usage removes nothing; it only causes additions to be rejected.
+    """
     account = open_account(context, command)
     record = account.record
     if command.HasField("if_object"):
@@ -82,7 +93,7 @@ def update_account(context: Context, command: command_pb2.UpdateAccount) -> comm
 
 
 def create_mailbox(context: Context, command: command_pb2.CreateMailbox) -> command_pb2.Reply:
-    """A mailbox under a number and a UIDVALIDITY that the account never had before."""
+    """Create a mailbox with a number and a UIDVALIDITY that the account has never used."""
     account = open_account(context, command)
     mailbox = _add_mailbox(account, command)
     state = account.close()

@@ -1,7 +1,8 @@
-"""Keeps a command that is meant for one incarnation of an account away from every other one.
+"""Prevents a command for one incarnation of an account from affecting another one.
 
-An account id can be deleted and created again. Neither a caller that still refers to the earlier
-account nor a request id that the earlier account remembered may affect the later one.
+An account can be deleted and created again with the same id; each such account is an incarnation.
+Neither a caller that still refers to the earlier account nor a request id that was recorded in the
+earlier account may affect the later account.
 """
 
 from __future__ import annotations
@@ -17,26 +18,27 @@ from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import error_pb2
 
-# In the metadata of a refusal: the creation index of the account that now has the id.
+# The key in a rejection's metadata for the creation index of the account that now has the id.
 _CURRENT = "current_creation_index"
 
 
 def check(view: View, account_id: str, expected: command_pb2.Incarnation) -> None:
-    """Raises ACCOUNT_NOT_FOUND unless the account exists and is the expected incarnation."""
+    """Raise ACCOUNT_NOT_FOUND unless the account exists and is the expected incarnation."""
     account = _account(view, account_id)
     if account is None or not matches(account, expected):
         raise account_not_found()
 
 
 def matches(account: record_pb2.AccountRecord, expected: command_pb2.Incarnation) -> bool:
-    """Returns whether the account is the expected incarnation."""
+    """Return whether the account is the expected incarnation."""
     actual = account.restore_epoch, account.creation_index
     return actual == (expected.restore_epoch, expected.creation_index)
 
 
 def is_repeated_deletion(view: View, command: command_pb2.Command) -> bool:
-    """Returns whether the command retries a DeleteAccount that succeeded. Such a retry gets the
-    remembered reply although the incarnation that it names is gone.
+    """Return whether the command is a retry of a DeleteAccount that succeeded.
+
+    Such a retry receives the stored reply although the incarnation that it names no longer exists.
     """
     if not command.HasField("delete_account"):
         return False
@@ -47,10 +49,12 @@ def is_repeated_deletion(view: View, command: command_pb2.Command) -> bool:
 def recall(
     txn: Transaction, request_id: bytes, account_id: str, fingerprint: bytes
 ) -> record_pb2.RequestRecord | None:
-    """As shard_clock.recall, but refuses a request id that an earlier incarnation remembered.
+    """Return the stored result of a retried request, or None if the request is new.
 
-    The leader then proposes the command again under replacement_id(). Like the replay of a
-    remembered reply, the refusal changes no row, so replicas of every version stay identical.
+    Raises REQUEST_ID_REUSED if the request id was used with different content, or by an earlier
+    incarnation of the account. In the second case the leader proposes the command again with the id
+    from derive_replacement_id(). Like the replay of a stored reply, the rejection changes no row,
+    so replicas of all versions stay identical.
     """
     name = rules.account_key(account_id)
     known = shard_clock.lookup(txn, request_id, name)
@@ -70,8 +74,10 @@ def recall(
 
 
 def replacement_id(request_id: bytes, refusal: command_pb2.Refusal) -> bytes | None:
-    """Returns the request id to propose a command under after recall() has refused it, or None
-    for any other refusal.
+    """Return a substitute for a request id that a deleted account had already used.
+
+    The leader proposes the rejected command again with this id. Returns None if the command was
+    rejected for any other reason.
     """
     for each in refusal.metadata:
         if each.key == _CURRENT:
@@ -80,7 +86,10 @@ def replacement_id(request_id: bytes, refusal: command_pb2.Refusal) -> bytes | N
 
 
 def remembered(view: View, request_id: bytes, account_id: str) -> record_pb2.RequestRecord | None:
-    """As shard_clock.remembered, but ignores what an earlier incarnation remembered."""
+    """Return the stored result of a request in the account's current incarnation, or None.
+
+    Raises REQUEST_ID_TOO_OLD if results of that age are no longer stored.
+    """
     name = rules.account_key(account_id)
     known = shard_clock.remembered(view, request_id, name)
     current = None if known is None else _successor(view, account_id, known)
@@ -90,13 +99,16 @@ def remembered(view: View, request_id: bytes, account_id: str) -> record_pb2.Req
 
 
 def used_by_predecessor(view: View, request_id: bytes, account_id: str) -> bool:
-    """Returns whether an earlier incarnation of the account remembered the request id."""
+    """Return whether the request id was used in an earlier incarnation of the account."""
     known = shard_clock.lookup(view, request_id, rules.account_key(account_id))
     return known is not None and _successor(view, account_id, known) is not None
 
 
 def _successor(view: View, account_id: str, known: record_pb2.RequestRecord) -> int | None:
-    """Returns the account's creation index if an earlier incarnation made the record."""
+    """Return the account's current creation index if the request record predates the account.
+
+    Returns None unless the record was written by an earlier incarnation of the account.
+    """
     if known.recipient_reply:
         state = command_pb2.RecipientReply.FromString(known.recipient_reply).state
     else:
@@ -109,7 +121,10 @@ def _successor(view: View, account_id: str, known: record_pb2.RequestRecord) -> 
 
 
 def _scoped_id(request_id: bytes, creation_index: int) -> bytes:
-    """Derives a UUIDv7 with the same time, so that it expires together with the original."""
+    """Derive a request id that is specific to one incarnation of an account.
+
+    The result is a UUIDv7 with the timestamp of the original id, so both expire together.
+    """
     digest = bytearray(hashlib.sha256(request_id + creation_index.to_bytes(8)).digest()[:16])
     digest[:6] = request_id[:6]
     digest[6] = digest[6] & 0x0F | 0x70

@@ -1,7 +1,8 @@
-"""Passwords of accounts, and aliases: names that stand for others.
+"""The SetPassword and SetAlias commands.
 
-An alias is where an account of that id would be, so one name is never both. What it stands for is
-opaque here: it may be an account of another shard, or none.
+An alias is stored in the shard that would hold an account with the same id, so a name can never be
+both an account and an alias. The targets of an alias are not validated here: a target may be an
+account in another shard, or may not exist.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from mailraft.wire.slots import slot_of
 
 
 def set_password(context: Context, command: command_pb2.SetPassword) -> command_pb2.Reply:
-    """Sets or deletes one. Readers of mail see no change: the account stays at its state."""
+    """Set, rehash or delete a password of an account. The account's MODSEQ does not change."""
     account, txn = open_account(context, command), context.txn
     name = command.name.encode()
     if len(name) > rules.PASSWORD_NAME_MAX_BYTES:
-        raise bad_field(f"name: at most {rules.PASSWORD_NAME_MAX_BYTES} bytes")
+        raise bad_field(f"name: must be at most {rules.PASSWORD_NAME_MAX_BYTES} bytes long")
     if len(command.hash.encode()) > rules.PASSWORD_HASH_MAX_BYTES:
-        raise bad_field(f"hash: at most {rules.PASSWORD_HASH_MAX_BYTES} bytes")
+        raise bad_field(f"hash: must be at most {rules.PASSWORD_HASH_MAX_BYTES} bytes long")
     key = keys.password(account.prefix, name)
     stored = txn.get(key)
     known = stored is not None
@@ -37,7 +38,10 @@ def set_password(context: Context, command: command_pb2.SetPassword) -> command_
             txn.put(key, record)
     elif not command.hash:
         if not known:
-            raise Refused(error_pb2.ERROR_REASON_PASSWORD_NOT_FOUND, "no password of that name")
+            raise Refused(
+                error_pb2.ERROR_REASON_PASSWORD_NOT_FOUND,
+                "the account has no password with this name",
+            )
         txn.delete(key)
     else:
         start = keys.password(account.prefix)
@@ -52,7 +56,7 @@ def set_password(context: Context, command: command_pb2.SetPassword) -> command_
 
 
 def set_alias(context: Context, command: command_pb2.SetAlias) -> command_pb2.Reply:
-    """Sets what a name stands for, or deletes it."""
+    """Set the targets of an alias, or delete the alias if the command has no targets."""
     txn, key = context.txn, alias_key(command.account_id)
     if not command.targets:
         if txn.get(key) is None:
@@ -60,11 +64,15 @@ def set_alias(context: Context, command: command_pb2.SetAlias) -> command_pb2.Re
         txn.delete(key)
         return _done()
     if txn.get(keys.account_record(prefix_of(command.account_id))) is not None:
-        raise Refused(error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an account has that name")
+        raise Refused(
+            error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an account with this name already exists"
+        )
     if len(command.targets) > rules.ALIAS_TARGETS_MAX:
-        raise limit_reached("targets of an alias", rules.ALIAS_TARGETS_MAX)
+        raise limit_reached("targets per alias", rules.ALIAS_TARGETS_MAX)
     if max(len(each.encode()) for each in command.targets) > rules.ALIAS_TARGET_MAX_BYTES:
-        raise bad_field(f"targets: at most {rules.ALIAS_TARGET_MAX_BYTES} bytes each")
+        raise bad_field(
+            f"targets: each target must be at most {rules.ALIAS_TARGET_MAX_BYTES} bytes long"
+        )
     record = record_pb2.AliasRecord(
         format=rules.FORMAT, targets=command.targets, created_ms=context.now_ms
     )
@@ -73,7 +81,7 @@ def set_alias(context: Context, command: command_pb2.SetAlias) -> command_pb2.Re
 
 
 def alias_key(name: str) -> bytes:
-    """Refuses what could be no account's id."""
+    """Return the storage key of an alias. Raises BAD_FIELD if `name` is not a valid id."""
     return keys.alias(slot_of(name), rules.account_key(name))
 
 

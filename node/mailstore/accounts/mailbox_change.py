@@ -1,7 +1,8 @@
-"""Renaming, moving and deleting mailboxes.
+"""The UpdateMailbox and DeleteMailbox commands.
 
-A mailbox is known by its number; names lie in rows of their own under (parent, name). So a rename
-moves one row, and whatever is below follows, since it names its parent by number.
+A mailbox is identified by its number, and its name is a separate row under the key (parent, name).
+A rename therefore moves a single row. Child mailboxes need no update, because they refer to their
+parent by number.
 """
 
 from __future__ import annotations
@@ -20,15 +21,16 @@ from mailraft.node.mailstore.transaction import Context
 from mailraft.v1 import common_pb2, error_pb2
 
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
-_TOP = 0  # the parent of top-level mailboxes
+_TOP = 0  # The parent number of top-level mailboxes.
 _NO_ROLE = common_pb2.MAILBOX_ROLE_UNSPECIFIED
 _INBOX = common_pb2.MAILBOX_ROLE_INBOX
-# One that is taken over from above this leaves too few for the mailboxes to come.
+# An imported UIDVALIDITY above this value does not advance the account's counter, because too few
+# values would remain for future mailboxes.
 _UID_VALIDITY_FOLLOWED_MAX = rules.UINT32_MAX - 2**24
 
 
 def update(context: Context, command: command_pb2.UpdateMailbox) -> command_pb2.Reply:
-    """Changes what the command sets. UIDs stay as they are."""
+    """Update the mailbox properties that are set in the command. Existing UIDs do not change."""
     account = open_account(context, command)
     mailbox = account.existing_mailbox(command.mailbox)
     if command.HasField("if_object"):
@@ -63,44 +65,65 @@ def update(context: Context, command: command_pb2.UpdateMailbox) -> command_pb2.
 def _take_uid_validity(
     account: AccountChange, mailbox: record_pb2.MailboxRecord, uid_validity: int
 ) -> None:
-    """That of another server. A mailbox that gets this name later must have a higher one."""
+    """Give a mailbox the UIDVALIDITY that it had on the server from which it is imported.
+
+    The account's counter is advanced, because a later mailbox with the same name must get a higher
+    value.
+    """
     if mailbox.uid_next > 1:
-        raise Refused(error_pb2.ERROR_REASON_MAILBOX_NOT_EMPTY, "the mailbox has given UIDs")
+        raise Refused(
+            error_pb2.ERROR_REASON_MAILBOX_NOT_EMPTY,
+            "UIDVALIDITY cannot be changed because the mailbox has already assigned UIDs",
+        )
     mailbox.uid_validity = uid_validity
     if account.record.last_uid_validity < uid_validity <= _UID_VALIDITY_FOLLOWED_MAX:
         account.record.last_uid_validity = uid_validity
 
 
 def take_name(account: AccountChange, parent: int, name: bytes, number: int) -> None:
-    """Siblings have different names."""
+    """Register a mailbox name under `parent`, or raise MAILBOX_EXISTS if a sibling has it."""
     key = keys.mailbox_name(account.prefix, parent, name)
     if account.txn.get(key) is not None:
-        raise Refused(error_pb2.ERROR_REASON_MAILBOX_EXISTS, "a sibling of that name exists")
+        raise Refused(
+            error_pb2.ERROR_REASON_MAILBOX_EXISTS,
+            "a mailbox with this name already exists under the same parent",
+        )
     account.txn.put(key, keys.U32.pack(number))
 
 
 def take_role(account: AccountChange, role: int, number: int) -> None:
-    """At most one mailbox has a role (RFC 8621 section 2)."""
+    """Assign a special-use role to a mailbox, or raise MAILBOX_ROLE_EXISTS if it is taken.
+
+    At most one mailbox of an account has each role (RFC 8621 section 2).
+    """
     key = keys.mailbox_role(account.prefix, role)
     if account.txn.get(key) is not None:
-        raise Refused(error_pb2.ERROR_REASON_MAILBOX_ROLE_EXISTS, "another mailbox has that role")
+        raise Refused(
+            error_pb2.ERROR_REASON_MAILBOX_ROLE_EXISTS, "another mailbox already has this role"
+        )
     account.txn.put(key, keys.U32.pack(number))
 
 
 def depth_below(account: AccountChange, parent: int, moved: int = 0) -> int:
-    """The level of a mailbox under `parent`, 1 at the top. `moved` must not be above it."""
+    """Return the depth that a child of `parent` has in the mailbox tree (1 at the top level).
+
+    `moved` is the mailbox that is being moved there, if any. Raises BAD_FIELD if it is `parent` or
+    an ancestor of `parent`, and LIMIT_REACHED if the tree would be too deep.
+    """
     depth = 1
     while parent != _TOP:
         if parent == moved:
-            raise bad_field("parent_id: neither itself nor one below")
+            raise bad_field(
+                "parent_id: a mailbox cannot be moved under itself or one of its descendants"
+            )
         key = keys.mailbox_record(account.prefix, parent)
         mailbox = account.txn.read(key, record_pb2.MailboxRecord)
         if mailbox is None:
-            raise mailbox_not_found("no such parent")
+            raise mailbox_not_found("the parent mailbox does not exist")
         parent = mailbox.parent
         depth += 1
         if depth > rules.MAILBOX_DEPTH_MAX:
-            raise limit_reached("levels of mailboxes", rules.MAILBOX_DEPTH_MAX)
+            raise limit_reached("levels of nested mailboxes", rules.MAILBOX_DEPTH_MAX)
     return depth
 
 
@@ -121,14 +144,15 @@ def _place(
 
 
 def _check_height(account: AccountChange, number: int, levels: int) -> None:
-    """That what is below a mailbox has at most so many levels. It has no more mailboxes than an
-    account may, each looked at once.
+    """Raise LIMIT_REACHED if a mailbox has more than `levels` levels of descendants.
+
+    Each descendant is visited once, so the limit on mailboxes per account bounds the work.
     """
     level = [number]
     while level := [child for each in level for child in _children(account, each)]:
         levels -= 1
         if levels < 0:
-            raise limit_reached("levels of mailboxes", rules.MAILBOX_DEPTH_MAX)
+            raise limit_reached("levels of nested mailboxes", rules.MAILBOX_DEPTH_MAX)
 
 
 def _children(account: AccountChange, number: int, count: int | None = None) -> list[int]:
@@ -144,7 +168,7 @@ def _drop_name(account: AccountChange, mailbox: record_pb2.MailboxRecord) -> Non
 
 def _set_role(account: AccountChange, mailbox: record_pb2.MailboxRecord, role: int) -> None:
     if mailbox.role == _INBOX:
-        raise bad_field("role: the INBOX keeps its role")
+        raise bad_field("role: the role of the INBOX cannot be changed")
     if role != _NO_ROLE:
         take_role(account, role, mailbox.mailbox)
     if mailbox.role != _NO_ROLE:
@@ -152,11 +176,15 @@ def _set_role(account: AccountChange, mailbox: record_pb2.MailboxRecord, role: i
     mailbox.role = role
 
 
-# ---- deleting ------------------------------------------------------------------------------------
+# ---- Deleting mailboxes --------------------------------------------------------------------------
 
 
 def delete(context: Context, command: command_pb2.DeleteMailbox) -> command_pb2.Reply:
-    """Gone for every reader with this command. What one command cannot take out is a chore."""
+    """Delete a mailbox, which immediately disappears for all readers.
+
+    If the mailbox has more messages than one command can remove, a maintenance task removes the
+    rest.
+    """
     account = open_account(context, command)
     mailbox = account.existing_mailbox(command.mailbox)
     if mailbox.role == _INBOX:
@@ -164,9 +192,13 @@ def delete(context: Context, command: command_pb2.DeleteMailbox) -> command_pb2.
     if command.HasField("if_object"):
         account.check_object(command.if_object, mailbox.object_modseq, "mailbox")
     if _children(account, mailbox.mailbox, 1):
-        raise Refused(error_pb2.ERROR_REASON_MAILBOX_HAS_CHILDREN, "the mailbox has children")
+        raise Refused(
+            error_pb2.ERROR_REASON_MAILBOX_HAS_CHILDREN, "the mailbox has child mailboxes"
+        )
     if mailbox.total_messages and not command.force:
-        raise Refused(error_pb2.ERROR_REASON_MAILBOX_NOT_EMPTY, "the mailbox holds messages")
+        raise Refused(
+            error_pb2.ERROR_REASON_MAILBOX_NOT_EMPTY, "the mailbox still contains messages"
+        )
     prefix = account.prefix
     _drop_name(account, mailbox)
     if mailbox.role != _NO_ROLE:
@@ -186,9 +218,9 @@ def delete(context: Context, command: command_pb2.DeleteMailbox) -> command_pb2.
 
 
 def clear(account: AccountChange, number: int, most: int) -> bool:
-    """Takes messages out of a deleted mailbox, at most so many; whether there are more.
+    """Remove up to `limit` messages from a deleted mailbox, and return whether more remain.
 
-    Its counters and change rows are not kept up: no call can ask for them.
+    The counters and change rows of the mailbox are not maintained, because no call can read them.
     """
     txn, prefix = account.txn, account.prefix
     start = keys.uid_mailbox(prefix, number)
@@ -207,7 +239,7 @@ def clear(account: AccountChange, number: int, most: int) -> bool:
 def _clear_one(account: AccountChange, mailbox: int, number: int) -> None:
     key = keys.message_record(account.prefix, number)
     message = account.txn.edit(key, record_pb2.MessageRecord)
-    assert message is not None, f"a UID names message {number}, which is not there"
+    assert message is not None, f"the UID index refers to missing message {number}"
     last = record_pb2.MessageRecord()
     last.CopyFrom(message)
     place = memberships.find(message, mailbox)

@@ -1,1 +1,1 @@
-"""Work that is due later: the rest of large deletions, retention, old changes."""
+"""Deferred maintenance: finishing large deletions, applying retention, trimming history."""

@@ -1,11 +1,13 @@
-"""The queue of work that is due later, or that is too much for one command.
+"""The persistent queue of maintenance tasks: work for later, or too large for one command.
 
-The state machine writes and removes the rows; the leader of the shard proposes what is due
-(due_commands), as DoChore commands that each do a bounded step (do_chore.py). So a chore
-survives crashes and changes of leadership, and finding out that nothing is due is one seek.
+The state machine adds and removes the rows of the queue. The shard's leader proposes a command for
+each task that is due (list_due_commands), and each command performs one bounded step (run_task.py).
+A task therefore survives crashes and leader changes, and checking that nothing is due costs one
+seek.
 
-A row has the due time, the kind of work, the account and the mailbox. It may be stale (the account
-is gone, the rule was changed): a step checks the records, and removes a stale row.
+A row holds the scheduled time, the kind of task, the account and the mailbox. A row can be stale,
+for example after the account was deleted or its retention rule changed. Each step checks the
+current records and removes a stale row.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ APPLY_RETENTION: Kind = command_pb2.CHORE_KIND_APPLY_RETENTION
 TRIM_CHANGES: Kind = command_pb2.CHORE_KIND_TRIM_CHANGES
 EXPIRE_UPLOADS: Kind = command_pb2.CHORE_KIND_EXPIRE_UPLOADS
 
-NOW = 0  # a due time before every other
+NOW = 0  # A scheduled time that sorts before all others.
 
 
 def enqueue(txn: Transaction, due_ms: int, kind: Kind, prefix: bytes, number: int = 0) -> None:
@@ -39,9 +41,9 @@ def remove(txn: Transaction, due_ms: int, kind: Kind, prefix: bytes, number: int
 
 
 def due_commands(view: View, now_ms: int, count: int) -> list[command_pb2.Command]:
-    """At most `count` commands for what is due by now_ms, the longest due first.
+    """Return up to `count` commands for the tasks that are due at `now_ms`, oldest first.
 
-    They carry no time: who proposes sets it. Proposing one twice does no harm.
+    The proposer must set the time of each command. Proposing a command twice is harmless.
     """
     rows = view.scan(keys.chore(0), keys.chore(now_ms + 1))
     found = [_command(key) for key, _ in islice(rows, count)]
@@ -52,7 +54,10 @@ def due_commands(view: View, now_ms: int, count: int) -> list[command_pb2.Comman
 
 
 def clearing(view: View, prefix: bytes) -> command_pb2.Command | None:
-    """The next step of clearing what was deleted in an account, or the account itself."""
+    """Return the next command that removes data of a deleted account or its deleted mailboxes.
+
+    Returns None if no such task is queued for the account.
+    """
     for kind in (CLEAR_MAILBOX, CLEAR_ACCOUNT):
         first = keys.chore(NOW, kind, prefix)
         for key, _ in view.scan(first, keys.after(first[:-4])):

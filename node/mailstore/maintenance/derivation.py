@@ -1,8 +1,8 @@
-"""Finds mail whose Derived was made by older rules, and replaces it.
+"""Finds and replaces message metadata (Derived) that an older MIME parser version produced.
 
-The leader of a shard walks through all its mail once for each version of the rules, makes anew what
-is older, and has every replica store the same bytes. How far it got is stored with them, so the
-next leader goes on there.
+For each parser version, the leader of a shard scans all messages once, parses the outdated ones
+again, and proposes the result so that every replica stores the same bytes. The scan position is
+stored with the result, so a new leader resumes where the previous leader stopped.
 """
 
 from __future__ import annotations
@@ -18,13 +18,16 @@ from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.transaction import Context
 from mailraft.v1 import message_pb2
 
-MESSAGES_MAX = 16  # of a step
-ROWS_MAX = 200  # looked at in a step: about 1 ms
-END = keys.SHARD_ROWS  # behind all mail
+MESSAGES_MAX = 16  # The maximum number of messages that one step parses again.
+ROWS_MAX = 200  # The maximum number of rows that one step scans, which keeps the step short.
+END = keys.SHARD_ROWS  # A key that sorts after all messages.
 
 
 class Step(NamedTuple):
-    """Of one account, mail that older rules were used for. All before `done_before` is new then."""
+    """One batch of an account's messages whose metadata came from an older parser version.
+
+    When the batch has been replaced, all messages with keys below `done_before` are up to date.
+    """
 
     account_id: str
     messages: list[record_pb2.MessageRecord]
@@ -32,7 +35,10 @@ class Step(NamedTuple):
 
 
 def done_before(view: View, parser_version: int) -> bytes:
-    """Where to go on with these rules, or newer ones."""
+    """Return the key at which the scan for outdated metadata resumes for `parser_version`.
+
+    Returns END if a newer parser version has already started its own scan.
+    """
     stored = view.get(keys.DERIVATION)
     record = record_pb2.DerivationRecord.FromString(stored or b"")
     if record.parser_version > parser_version:
@@ -62,7 +68,7 @@ def next_step(view: View, parser_version: int, start: bytes) -> Step:
 def _messages(
     view: View, prefix: bytes, start: bytes
 ) -> Iterator[tuple[bytes, record_pb2.MessageRecord]]:
-    """Of an account, those that can be undeleted too."""
+    """Yield the keys and records of an account's messages, including recoverable expunged ones."""
     first = keys.message_record(prefix)
     for key, value in view.scan(max(start, first), keys.after(first[:-8])):
         yield key, record_pb2.MessageRecord.FromString(value)
@@ -72,7 +78,7 @@ def _messages(
 
 
 def replace(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
-    """The command that came of a step."""
+    """Store the reparsed metadata of a batch of messages, and the new scan position."""
     asked, txn = command.derive_again, context.txn
     prefix = prefix_of(asked.account_id) if asked.account_id else b""
     for each in asked.messages:

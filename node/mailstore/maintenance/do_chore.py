@@ -1,7 +1,8 @@
-"""DoChore: carries out one step of queued work.
+"""The command that runs one step of a queued maintenance task.
 
-Changes are forgotten once they are older than anybody may ask for (rules.CHANGES_KEPT_MS). A state
-from before that is refused with STATE_TOO_OLD, since the account's trimmed_modseq remembers it.
+One such task removes change records that are older than rules.CHANGES_KEPT_MS. The account's
+trimmed_modseq records how far the history was trimmed, and a request for changes since an earlier
+state is rejected with STATE_TOO_OLD.
 """
 
 from __future__ import annotations
@@ -24,16 +25,19 @@ _Step = Callable[[AccountChange, command_pb2.DoChore], bool]
 
 
 def do(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
-    """Does a step if the chore is still there and due. Its row stays while there is more to do."""
+    """Run one step of a maintenance task if it is still queued and due.
+
+    The task stays in the queue while it has more work to do.
+    """
     asked = command.do_chore
     prefix = prefix_of(asked.account_id)
     if asked.due_ms < 0 or asked.kind not in command_pb2.ChoreKind.values() or not asked.kind:
-        raise bad_field("do_chore: no such chore")
+        raise bad_field("the maintenance command has an invalid kind or scheduled time")
     reply = command_pb2.Reply(format=rules.FORMAT, chore=command_pb2.ChoreOutcome())
     key = keys.chore(asked.due_ms, asked.kind, prefix, asked.number)
     if asked.due_ms > context.now_ms or context.txn.get(key) is None:
         return reply
-    context.txn.delete(key)  # a step may put it back for another time
+    context.txn.delete(key)  # The step may schedule the task again for a different time.
     if asked.kind == chores.CLEAR_ACCOUNT:
         reply.chore.more = _clear_account(context, prefix)
     elif context.txn.get(keys.account_record(prefix)) is not None:
@@ -59,8 +63,10 @@ def _clear_mailbox(account: AccountChange, asked: command_pb2.DoChore) -> bool:
 
 
 def _trim_changes(account: AccountChange, asked: command_pb2.DoChore) -> bool:
-    """Removes at most 1,000 change records and the vanished UIDs of as many MODSEQs; whether there
-    are more that are old enough. An account without newer changes needs no further look.
+    """Remove up to 1,000 expired change records, and return whether more have expired.
+
+    The vanished UIDs of the same MODSEQs are removed too. If the account has newer change records,
+    the task is scheduled again for when they expire.
     """
     record, txn, prefix = account.record, account.txn, account.prefix
     if record.trim_due_ms != asked.due_ms:

@@ -1,4 +1,4 @@
-"""Retention rules of mailboxes, and the chore that applies them."""
+"""Retention rules of mailboxes, and the maintenance task that enforces them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ def set_rule(
     *,
     keep_window: bool = False,
 ) -> None:
-    """Replaces the rule, and the chore with it. `keep_window`: all but the undelete window."""
+    """Replace the retention rule of a mailbox, and reschedule the task that enforces it.
+
+    If `rule` is None the rule is removed; with `keep_window`, its undelete window is kept.
+    """
     number = mailbox.mailbox
     if mailbox.retention_due_ms:
         due_ms = mailbox.retention_due_ms
@@ -40,12 +43,14 @@ def removes(rule: record_pb2.RetentionRule) -> bool:
 
 
 def apply(account: AccountChange, number: int, due_ms: int) -> bool:
-    """Expunges what the rule of a mailbox does not let stay, the oldest first: at most 1,000;
-    whether there is more. UIDs rise as messages come in, so the oldest have the lowest.
+    """Expunge one batch of the messages that violate a mailbox's retention rule.
+
+    Returns whether more such messages remain. The oldest messages are expunged first, at most 1,000
+    per call. UIDs are assigned in order of arrival, so the oldest messages have the lowest UIDs.
     """
     mailbox = account.mailbox(number)
     if mailbox is None or mailbox.retention_due_ms != due_ms:
-        return False  # deleted, or another rule since
+        return False  # The mailbox was deleted, or its rule was replaced.
     rule, now_ms = mailbox.retention, account.context.now_ms
     surplus = mailbox.total_messages - rule.messages_max if rule.messages_max else 0
     rows = queries.uid_rows(account.txn, account.prefix, number, 1, rules.UINT32_MAX)
@@ -65,7 +70,7 @@ def apply(account: AccountChange, number: int, due_ms: int) -> bool:
 
 
 def _schedule(account: AccountChange, mailbox: record_pb2.MailboxRecord, due_ms: int) -> None:
-    mailbox.retention_due_ms = max(1, due_ms)  # 0: none
+    mailbox.retention_due_ms = max(1, due_ms)  # Zero would mean that no task is scheduled.
     chores.enqueue(
         account.txn,
         mailbox.retention_due_ms,

@@ -1,1 +1,1 @@
-"""Commands about messages: add, move, mark, expunge, bring back."""
+"""State machine commands that add, move, flag, expunge and undelete messages."""

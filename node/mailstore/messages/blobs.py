@@ -1,12 +1,14 @@
-"""References to message bodies, and when a body without any is removed.
+"""Reference counting and garbage collection of message bodies.
 
-A body is referred to by each message of it and by each expunged message that can still be brought
-back. When the last of them goes, or when a log entry brings a body that no message refers to, it
-gets a free_body row: after the grace time CollectBodies removes body and row. The grace keeps a
-reader that has just looked up a position from finding nothing there.
+A body is referenced by each message that has it as its content, including expunged messages that
+can still be undeleted. When the last reference is released, or when a log entry contains a body
+that no message references, the body gets a free_body row. After a grace period, the CollectBodies
+command removes the body and the row. The grace period protects a reader that has just looked up the
+body's position.
 
-A large message is a blob of several bodies (uploads.py). It is named by the first of them, whose
-record lists all; the others have one reference each, which they lose with the whole.
+A large message is a blob that consists of several bodies (see uploads.py). The blob is identified
+by its first body, whose record lists all parts. Each other part has one reference, which is
+released together with the blob.
 """
 
 from __future__ import annotations
@@ -24,24 +26,24 @@ from mailraft.v1 import error_pb2
 
 
 class Body(NamedTuple):
-    """A body that a message may refer to, and where it lies."""
+    """The position in the log, the size and the hash of a body that a message can reference."""
 
     log_index: int
     ordinal: int
     size_bytes: int
     stored_bytes: int
     sha256: bytes
-    is_new: bool  # travels in this entry
+    is_new: bool  # True if the body arrived in the log entry that is being applied.
 
 
 def new_body(context: Context, body: command_pb2.NewBody) -> Body:
-    """A body that travels in this entry."""
+    """Validate and return a body that arrived in the log entry that is being applied."""
     sha256 = body.sha256
     size_bytes, stored_bytes = body.size_bytes, body.stored_bytes
     if body.ordinal >= context.body_count:
-        raise bad_field("body: the command does not carry it")
+        raise bad_field("body: the ordinal refers to a body that the command does not contain")
     if len(sha256) != 32:
-        raise bad_field("body: sha256 is 32 bytes")
+        raise bad_field("body: sha256 must be 32 bytes long")
     if max(size_bytes, stored_bytes) > rules.BODY_MAX_BYTES:
         raise Refused(
             error_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,
@@ -53,7 +55,10 @@ def new_body(context: Context, body: command_pb2.NewBody) -> Body:
 
 
 def known_body(txn: Transaction, prefix: bytes, position: record_pb2.BodyPosition) -> Body:
-    """A body that the account may read already. A hash or a position alone opens nothing."""
+    """Return a stored body that the account has access to, or raise BLOB_NOT_FOUND.
+
+    Knowing the hash or the position of a body does not grant access to it.
+    """
     access = keys.blob_access(prefix, position.index, position.ordinal)
     blob = txn.read(keys.blob(position.index, position.ordinal), record_pb2.BlobRecord)
     if blob is None or txn.get(access) is None:
@@ -69,8 +74,8 @@ def known_body(txn: Transaction, prefix: bytes, position: record_pb2.BodyPositio
 
 
 def refer(txn: Transaction, prefix: bytes, body: Body) -> None:
-    """One message more refers to the body, and its account may read it."""
-    # Nothing of an earlier entry can name a body of this one.
+    """Add a message's reference to a body, and grant the message's account access to it."""
+    # An earlier log entry cannot refer to a body of this entry, so no lookup is needed.
     blob = txn.edit_or_new(
         keys.blob(body.log_index, body.ordinal), record_pb2.BlobRecord, never_stored=body.is_new
     )
@@ -81,7 +86,7 @@ def refer(txn: Transaction, prefix: bytes, body: Body) -> None:
     if blob.free_ms:
         txn.delete(keys.free_body(blob.free_ms, body.log_index, body.ordinal))
         blob.free_ms = 0
-    if blob.upload_id:  # what it was kept for has come
+    if blob.upload_id:  # A message now references the blob, so the upload is no longer needed.
         txn.delete(keys.upload(prefix, blob.upload_id))
         _forget_upload(blob)
     blob.references += 1
@@ -96,13 +101,16 @@ def refer(txn: Transaction, prefix: bytes, body: Body) -> None:
 def release(
     txn: Transaction, prefix: bytes, position: record_pb2.BodyPosition, now_ms: int
 ) -> None:
-    """One message fewer refers to the body; with its last one the account may not read it."""
+    """Release a message's reference to a body.
+
+    The account loses access to the body when its last reference is released.
+    """
     index, ordinal = position.index, position.ordinal
     key = keys.blob_access(prefix, index, ordinal)
     access = txn.edit(key, record_pb2.BlobAccessRecord)
     blob = txn.edit(keys.blob(index, ordinal), record_pb2.BlobRecord)
-    assert access is not None, f"body {index}/{ordinal} is not the account's"
-    assert blob is not None, f"body {index}/{ordinal} is not counted"
+    assert access is not None, f"the account has no access record for body {index}/{ordinal}"
+    assert blob is not None, f"body {index}/{ordinal} has no blob record"
     access.references -= 1
     if not access.references:
         txn.delete(key)
@@ -112,11 +120,11 @@ def release(
         txn.put(keys.free_body(blob.free_ms, index, ordinal), b"")
 
 
-# ---- uploads -------------------------------------------------------------------------------------
+# ---- Uploads -------------------------------------------------------------------------------------
 
 
 def hold(txn: Transaction, body: Body) -> None:
-    """A part of an upload, that its row refers to."""
+    """Record that an upload references `body` as one of its parts."""
     blob = txn.edit_or_new(
         keys.blob(body.log_index, body.ordinal), record_pb2.BlobRecord, never_stored=True
     )
@@ -127,9 +135,9 @@ def hold(txn: Transaction, body: Body) -> None:
 
 
 def let_go(txn: Transaction, index: int, ordinal: int, now_ms: int) -> None:
-    """A part that no upload refers to any more."""
+    """Schedule an upload part that is no longer referenced for garbage collection."""
     blob = txn.edit(keys.blob(index, ordinal), record_pb2.BlobRecord)
-    assert blob is not None, f"part {index}/{ordinal} is not counted"
+    assert blob is not None, f"part {index}/{ordinal} has no blob record"
     blob.references = 0
     blob.free_ms = now_ms + rules.BODY_GRACE_MS
     txn.put(keys.free_body(blob.free_ms, index, ordinal), b"")
@@ -142,12 +150,13 @@ def compose(
     upload_id: bytes,
     upload: record_pb2.UploadRecord,
 ) -> None:
-    """Makes a blob of an upload that is all there. Its account may read it, and name it in a
-    message, until the upload's expiry.
+    """Combine the parts of a completed upload into one blob.
+
+    Until the upload expires, its account can read the blob and add it as a message.
     """
     first = upload.parts[0]
     blob = txn.edit(keys.blob(first.index, first.ordinal), record_pb2.BlobRecord)
-    assert blob is not None, f"part {first.index}/{first.ordinal} is not counted"
+    assert blob is not None, f"part {first.index}/{first.ordinal} has no blob record"
     blob.references = 0
     blob.size_bytes = upload.size_bytes
     blob.stored_bytes = upload.stored_bytes
@@ -163,10 +172,13 @@ def compose(
 
 
 def disown(txn: Transaction, upload: record_pb2.UploadRecord) -> None:
-    """The row of a finished upload is removed: its blob goes by itself when it is due."""
+    """Detach the blob of a completed upload from the upload's row, which is being removed.
+
+    The blob is still garbage collected at its scheduled time.
+    """
     first = upload.parts[0]
     blob = txn.edit(keys.blob(first.index, first.ordinal), record_pb2.BlobRecord)
-    assert blob is not None, f"upload {first.index}/{first.ordinal} is not counted"
+    assert blob is not None, f"upload {first.index}/{first.ordinal} has no blob record"
     _forget_upload(blob)
 
 
@@ -175,14 +187,15 @@ def _forget_upload(blob: record_pb2.BlobRecord) -> None:
     blob.ClearField("upload_id")
 
 
-# ---- bodies that go ------------------------------------------------------------------------------
+# ---- Garbage collection --------------------------------------------------------------------------
 
 
 def free_untaken(context: Context) -> None:
-    """Bodies of a command that nothing knows of now that it was run: refused, or a retry.
+    """Schedule the bodies that a command left unreferenced for garbage collection.
 
-    What is to stay for a while without a message needs a BlobRecord of its own by then, with a
-    free_body row for the time that it may stay until.
+    This happens when the command was rejected or was a retry. A body that must be kept for some
+    time without a message needs its own BlobRecord before this call, and a free_body row for its
+    expiry time.
     """
     for ordinal in range(context.body_base, context.body_base + context.body_count):
         if context.txn.read(keys.blob(context.entry_index, ordinal), record_pb2.BlobRecord) is None:
@@ -191,7 +204,10 @@ def free_untaken(context: Context) -> None:
 
 
 def collect(context: Context, _command: command_pb2.Command) -> command_pb2.Reply:
-    """Removes bodies that were free for their grace time: about 1,000, a blob with its parts."""
+    """Delete about 1,000 unreferenced bodies whose grace period has ended.
+
+    A blob is always deleted together with all its parts.
+    """
     rows = context.txn.scan(keys.free_body(0), keys.free_body(context.now_ms + 1))
     found = [key for key, _ in islice(rows, rules.MESSAGES_PER_COMMAND_MAX + 1)]
     count, more = 0, False
@@ -209,7 +225,7 @@ def collect(context: Context, _command: command_pb2.Command) -> command_pb2.Repl
 def _collect_one(txn: Transaction, index: int, ordinal: int) -> int:
     blob = txn.read(keys.blob(index, ordinal), record_pb2.BlobRecord)
     if blob is not None:
-        assert not blob.references, f"body {index}/{ordinal} is free and in use"
+        assert not blob.references, f"body {index}/{ordinal} is marked as free but is referenced"
         if blob.upload_id:
             prefix = prefix_of(blob.upload_account_id)
             txn.delete(keys.upload(prefix, blob.upload_id))

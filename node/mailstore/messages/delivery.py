@@ -1,4 +1,4 @@
-"""Commands that add mail: one body to many accounts, or many messages to one."""
+"""The commands that add messages: Deliver (to many accounts) and Append (to one account)."""
 
 from __future__ import annotations
 
@@ -17,16 +17,17 @@ from mailraft.node.mailstore.transaction import Context
 
 
 def deliver(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
-    """One body, kept once, for every recipient that takes it; each answers for itself.
+    """Deliver one message to several accounts, storing its body once.
 
-    The request is remembered for each recipient apart, since a retry may find them regrouped: who
-    has the message already answers as before, who refused is tried again. An account that is named
-    twice under one request_id gets one message.
+    Each recipient succeeds or fails independently. The request id is recorded per recipient,
+    because a retry may group the recipients differently: a recipient that already has the message
+    returns its stored reply, and a recipient that was rejected is attempted again. An account that
+    appears twice under one request_id receives one message.
     """
     asked = command.deliver
-    recipients = asked.recipients[:]  # a list: iterating costs protobuf's container twice as much
+    recipients = asked.recipients[:]  # A list is faster to iterate than a protobuf container.
     if not recipients:
-        raise bad_field("recipients: none")
+        raise bad_field("recipients: must not be empty")
     if len(recipients) > rules.RECIPIENTS_PER_DELIVERY_MAX:
         raise limit_reached("recipients", rules.RECIPIENTS_PER_DELIVERY_MAX)
     content = Content(
@@ -79,9 +80,12 @@ def _deliver_one(
 
 
 def append(context: Context, command: command_pb2.Append) -> command_pb2.Reply:
-    """All messages or none, in order, under one MODSEQ (RFC 3502: MULTIAPPEND is atomic)."""
+    """Append messages to an account atomically and in order, with a single MODSEQ.
+
+    RFC 3502 requires MULTIAPPEND to store all messages or none.
+    """
     if not command.items:
-        raise bad_field("messages: none")
+        raise bad_field("messages: must not be empty")
     if len(command.items) > rules.MESSAGES_PER_COMMAND_MAX:
         raise limit_reached("messages", rules.MESSAGES_PER_COMMAND_MAX)
     account = open_account(context, command)
@@ -107,12 +111,15 @@ def _internal_time_ms(asked: command_pb2.Deliver | command_pb2.AppendItem, conte
 
 
 def _skip_to_uid(account: AccountChange, item: command_pb2.AppendItem) -> None:
-    """UIDs may have gaps, but they rise."""
+    """Advance the target mailbox's UIDNEXT so that the message gets the requested UID.
+
+    UIDs may have gaps but must ascend, so a UID below UIDNEXT is rejected with BAD_FIELD.
+    """
     mailbox, *others = messages.resolve(account, item.targets)
     if others:
-        raise bad_field("uid: only with one mailbox")
+        raise bad_field("uid: can only be set if the message has exactly one target mailbox")
     if item.uid < mailbox.uid_next:
-        raise bad_field(f"uid: at least {mailbox.uid_next}")
+        raise bad_field(f"uid: must be at least {mailbox.uid_next}")
     mailbox.uid_next = item.uid
 
 
@@ -123,4 +130,4 @@ def _body_of(account: AccountChange, context: Context, item: command_pb2.AppendI
         case "blob":
             return blobs.known_body(account.txn, account.prefix, item.blob)
         case _:
-            raise bad_field("messages: one without content")
+            raise bad_field("messages: each message must have a body or a blob")

@@ -1,12 +1,12 @@
-"""ExpungeMessages, and expunged messages until they can no longer be undeleted.
+"""The ExpungeMessages command, and the retention of expunged messages for undeletion.
 
-A message that leaves its last mailbox is destroyed: it is in no list, has no UID and uses no quota.
-For the undelete window of the mailboxes that it was in (the longest) it is kept as an expunged row
-with its last memberships; it still refers to its body. A message that only leaves one of several
-mailboxes is not lost, and nothing is kept of that.
+A message that is removed from its last mailbox is destroyed: it appears in no listing, has no UID
+and uses no quota. It is kept as an expunged row, with its last memberships and its reference to its
+body, for the longest undelete window of the mailboxes that it was in. Nothing is kept when a
+message is removed from one of several mailboxes, because the message still exists.
 
-What is kept is bounded by the account's quota: while more than quota_bytes would be kept, a message
-is gone at once when it is expunged.
+The account's quota also limits the expunged messages that are kept. If keeping a message would
+exceed quota_bytes, the message is purged as soon as it is expunged.
 """
 
 from __future__ import annotations
@@ -22,14 +22,18 @@ from mailraft.node.mailstore.messages.selection import Selected
 from mailraft.node.mailstore.transaction import Context, Transaction
 
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
-ANY_MAILBOX = 0  # of expunged_at rows
+ANY_MAILBOX = 0  # The mailbox number of the expunged_at rows that index the entire account.
 
 
 def expunge(context: Context, command: command_pb2.ExpungeMessages) -> command_pb2.Reply:
-    """By id from all mailboxes; by UID from that one (UID EXPUNGE, RFC 9051 section 6.4.9)."""
+    """Expunge the selected messages.
+
+    Messages selected by id are removed from all their mailboxes. Messages selected by UID are
+    removed only from that mailbox (UID EXPUNGE, RFC 9051 section 6.4.9).
+    """
     by_uid = command.messages.HasField("uids")
     if command.only_deleted and not by_uid:
-        raise bad_field("only_deleted: with UIDs only")
+        raise bad_field("only_deleted: requires a selection by UID")
     account = open_account(context, command)
     selected = selection.select(account, command.messages)
     outcome = command_pb2.ExpungeOutcome(
@@ -51,7 +55,10 @@ def expunge(context: Context, command: command_pb2.ExpungeMessages) -> command_p
 
 
 def take_out(account: AccountChange, each: Selected) -> bool:
-    """Out of the mailbox that it was selected in, or out of all; whether it was destroyed."""
+    """Remove a message from the mailbox it was selected in, or from all if selected by id.
+
+    Returns True if the message was destroyed because it is no longer in any mailbox.
+    """
     message = selection.edit(account, each.message.message)
     last = record_pb2.MessageRecord()
     last.CopyFrom(message)
@@ -66,7 +73,10 @@ def take_out(account: AccountChange, each: Selected) -> bool:
 
 
 def destroy(account: AccountChange, last: record_pb2.MessageRecord) -> None:
-    """A message that left its last mailbox, as it was before."""
+    """Destroy a message that has left its last mailbox, keeping it for undeletion if possible.
+
+    `snapshot` is the message's record from before its memberships were removed.
+    """
     txn, prefix, record = account.txn, account.prefix, account.record
     record.used_bytes -= last.size_bytes
     record.used_messages -= 1
@@ -101,7 +111,8 @@ def _keep(account: AccountChange, last: record_pb2.MessageRecord, window_ms: int
     txn.put(keys.expunged(prefix, last.message), row)
     for key in _index_rows(prefix, row):
         txn.put(key, b"")
-    # One chore for all that expires within a step: a row each would double the work.
+    # One task covers all messages that expire in the same interval, because a task per message
+    # would double the work.
     step = -(-row.expires_ms // rules.FORGET_STEP_MS)
     chores.enqueue(txn, step * rules.FORGET_STEP_MS, chores.FORGET_EXPUNGED, prefix)
     account.record.kept_bytes += last.size_bytes
@@ -109,7 +120,7 @@ def _keep(account: AccountChange, last: record_pb2.MessageRecord, window_ms: int
 
 
 def unkeep(account: AccountChange, row: record_pb2.ExpungedRecord) -> None:
-    """The row goes: the message comes back, or is let go."""
+    """Delete the rows of an expunged message that is being undeleted or purged."""
     txn, prefix = account.txn, account.prefix
     txn.delete(keys.expunged(prefix, row.message.message))
     for key in _index_rows(prefix, row):
@@ -133,9 +144,9 @@ def _let_go(account: AccountChange, message: record_pb2.MessageRecord) -> None:
 
 
 def forget(account: AccountChange, due_ms: int) -> bool:
-    """Lets go of what can be undeleted no more, a step of it; whether there is more.
+    """Purge one batch of expunged messages whose undelete window has ended.
 
-    Nothing that a reader sees changes, so it takes no MODSEQ.
+    Returns whether more remain. Readers see no change, so no MODSEQ is consumed.
     """
     last_ms = min(due_ms, account.context.now_ms)
     start, end = keys.expires(account.prefix), keys.expires(account.prefix, last_ms + 1)
@@ -143,7 +154,7 @@ def forget(account: AccountChange, due_ms: int) -> bool:
         if count >= account.context.step_messages:
             return True
         row = expunged_row(account.txn, account.prefix, keys.message_of(key))
-        assert row is not None, "an expiry row of a message that is not kept"
+        assert row is not None, "an expiry row refers to a missing expunged message"
         unkeep(account, row)
         _let_go(account, row.message)
     return False

@@ -1,4 +1,7 @@
-"""ModifyKeywords: STORE (RFC 9051 section 6.4.6) with UNCHANGEDSINCE (RFC 7162 section 3.1.3)."""
+"""The ModifyKeywords command, which changes the flags and keywords of messages.
+
+It implements STORE (RFC 9051 section 6.4.6) with UNCHANGEDSINCE (RFC 7162 section 3.1.3).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ from mailraft.node.mailstore.transaction import Context
 
 @dataclass(frozen=True, slots=True)
 class _Edit:
-    """What is to be done to each message: a change, so that two of them do not undo each other."""
+    """The keyword change to apply to each selected message.
+
+    Additions and removals are relative, so concurrent changes do not overwrite each other.
+    """
 
     add: frozenset[str]
     remove: frozenset[str]
@@ -31,8 +37,10 @@ class _Edit:
 
 
 def modify(context: Context, command: command_pb2.ModifyKeywords) -> command_pb2.Reply:
-    """Touches exactly the messages that are unchanged since, and names the rest: it never aborts.
-    A message that is as asked already keeps its MODSEQ.
+    """Change the keywords of the selected messages that pass the `unchanged_since` test.
+
+    Messages that fail the test are listed in the reply and do not abort the command. A message that
+    already has the requested keywords keeps its MODSEQ.
     """
     edit = _edit_of(command)
     account = open_account(context, command)
@@ -53,7 +61,10 @@ def modify(context: Context, command: command_pb2.ModifyKeywords) -> command_pb2
 def failed_condition(
     each: Selected, command: command_pb2.ModifyKeywords | command_pb2.UpdateMemberships
 ) -> bool:
-    """Whether the message changed since what the caller knows of it. 0 is a value too."""
+    """Return whether a message's MODSEQ is above the command's `unchanged_since`, if set.
+
+    Zero is a valid value of `unchanged_since`.
+    """
     return command.HasField("unchanged_since") and each.modseq > command.unchanged_since
 
 
@@ -88,11 +99,11 @@ def _modify_one(
 def _edit_of(command: command_pb2.ModifyKeywords) -> _Edit:
     add, remove = rules.keywords(command.add), rules.keywords(command.remove)
     if set(add) & set(remove):
-        raise bad_field("add: not what is removed too")
+        raise bad_field("add: a keyword cannot be both added and removed")
     if command.replace and (add or remove):
-        raise bad_field("replace: not with add or remove")
+        raise bad_field("replace: cannot be combined with add or remove")
     deleted = command.deleted if command.HasField("deleted") else None
     if deleted is not None and not command.messages.HasField("uids"):
-        raise bad_field("deleted: with UIDs only")
+        raise bad_field("deleted: requires a selection by UID")
     replace = tuple(rules.keywords(command.keywords)) if command.replace else None
     return _Edit(frozenset(add), frozenset(remove), replace, deleted)

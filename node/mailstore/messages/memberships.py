@@ -1,7 +1,7 @@
-"""Memberships of messages in mailboxes: UIDs, counters, index rows and flags.
+"""Maintains the memberships of messages in mailboxes: UIDs, counters, index rows and flags.
 
-Every counter of a mailbox, every index row and the mailbox' own change rows are written here and
-nowhere else: so they equal a full scan at every index.
+Only this module writes the counters, index rows and change rows of a mailbox. This keeps them equal
+to the result of a full scan after every log entry.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
 
 
 def find(message: record_pb2.MessageRecord, mailbox: int) -> record_pb2.MembershipRecord | None:
-    """The message's membership of a mailbox: at most one."""
+    """Return the message's membership in a mailbox, or None if it is not in that mailbox."""
     for membership in message.memberships:
         if membership.mailbox == mailbox:
             return membership
@@ -33,13 +33,16 @@ def join(
     *,
     deleted: bool = False,
 ) -> record_pb2.MembershipRecord:
-    """Gives the message its UID: rising in commit order, never given again (RFC 9051, 2.3.1.1)."""
+    """Add a message to a mailbox with the next UID, and return the new membership.
+
+    UIDs ascend in commit order and are never reused (RFC 9051 section 2.3.1.1).
+    """
     number, uid = mailbox.mailbox, mailbox.uid_next
     keywords, memberships = message.keywords, message.memberships
-    if uid >= rules.UINT32_MAX:  # UIDNEXT must be above every UID, and is 32 bits itself
-        raise limit_reached("UIDs in a mailbox", rules.UINT32_MAX - 1)
+    if uid >= rules.UINT32_MAX:  # UIDNEXT must exceed every UID and also fit in 32 bits.
+        raise limit_reached("UIDs per mailbox", rules.UINT32_MAX - 1)
     if len(memberships) >= rules.TARGETS_PER_MESSAGE_MAX:
-        raise limit_reached("mailboxes a message", rules.TARGETS_PER_MESSAGE_MAX)
+        raise limit_reached("mailboxes per message", rules.TARGETS_PER_MESSAGE_MAX)
     mailbox.uid_next = uid + 1
     mailbox.total_messages += 1
     if not keywords or rules.SEEN not in keywords:
@@ -65,7 +68,10 @@ def leave(
     message: record_pb2.MessageRecord,
     membership: record_pb2.MembershipRecord,
 ) -> None:
-    """Takes the message out of a mailbox. Its last membership too: the caller sees to the rest."""
+    """Remove a message from a mailbox.
+
+    If this was the message's last mailbox, the caller must destroy the message.
+    """
     number, uid = membership.mailbox, membership.uid
     mailbox = account.existing_mailbox(number)
     mailbox.total_messages -= 1
@@ -85,7 +91,7 @@ def drop_index(
     message: record_pb2.MessageRecord,
     membership: record_pb2.MembershipRecord,
 ) -> None:
-    """The rows that list the message in a mailbox."""
+    """Delete the index rows that list a message in a mailbox by UID and by received time."""
     number, uid = membership.mailbox, membership.uid
     txn, prefix = account.txn, account.prefix
     txn.delete(keys.uid(prefix, number, uid))
@@ -95,7 +101,7 @@ def drop_index(
 def set_keywords(
     account: AccountChange, message: record_pb2.MessageRecord, keywords: Sequence[str]
 ) -> None:
-    """Other keywords, in all its mailboxes at once."""
+    """Replace the keywords of a message, and update the counters of all its mailboxes."""
     before, after = set(message.keywords), set(keywords)
     unseen = (rules.SEEN not in after) - (rules.SEEN not in before)
     del message.keywords[:]
@@ -115,7 +121,7 @@ def set_deleted(
     *,
     deleted: bool,
 ) -> None:
-    """The flag Deleted, of this mailbox only (RFC 9051 section 2.3.2)."""
+    """Set or clear a message's Deleted flag in one mailbox only (RFC 9051 section 2.3.2)."""
     mailbox = account.existing_mailbox(membership.mailbox)
     mailbox.deleted_messages += deleted - membership.deleted
     membership.deleted = deleted
@@ -128,7 +134,7 @@ def _touch(
     message: record_pb2.MessageRecord,
     membership: record_pb2.MembershipRecord,
 ) -> None:
-    """The mailbox shows a change of the message under the command's MODSEQ (RFC 7162)."""
+    """Record in a mailbox that a message changed at the command's MODSEQ (RFC 7162)."""
     number, modseq = mailbox.mailbox, account.modseq
     changes_rows.touch(
         account.txn,

@@ -1,4 +1,4 @@
-"""Puts one message into an account: what deliveries, appends, copies and undeletion share."""
+"""Adds one message to an account. Delivery, append, copy and undelete share this code."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
 
 
 class Content(NamedTuple):
-    """A body, and what was read from it before it was proposed."""
+    """A message's body, with the metadata that was parsed from it before it was proposed."""
 
     body: Body
     received_ms: int
@@ -39,9 +39,12 @@ def store(
     *,
     deleted: bool = False,
 ) -> None:
-    """Adds one message to every target, and fills `stored` for the reply. Or refuses."""
-    # Field by field: an argument of a record's constructor costs four times an assignment, and
-    # every delivery comes through here.
+    """Add a new message to all target mailboxes, and fill in `stored` for the reply.
+
+    Raises MailstoreError if a target does not exist or a quota or limit is exceeded.
+    """
+    # Fields are assigned one by one because protobuf constructor arguments are several times
+    # slower, and every delivery runs this code.
     body = content.body
     keywords = rules.keywords(asked_keywords)
     mailboxes = resolve(account, targets)
@@ -72,7 +75,10 @@ def add(
     deleted: bool = False,
     quota_factor: int | None = 1,
 ) -> None:
-    """Gives the record a number of its own and puts it in. A thread it has already it keeps."""
+    """Assign a number and a thread to a new message, and add it to the given mailboxes.
+
+    A copy of an existing message keeps the thread that its record already has.
+    """
     record = account.record
     number = record.next_message
     message.message = number
@@ -93,7 +99,10 @@ def admit(
     deleted: bool = False,
     quota_factor: int | None = 1,
 ) -> None:
-    """Counts a message and puts it into its mailboxes. References to its body are the caller's."""
+    """Charge a message to the account's quota, store its record and add it to its mailboxes.
+
+    The caller is responsible for the reference to the message's body.
+    """
     use_quota(account.record, message.size_bytes, quota_factor)
     message.modseq = account.modseq
     number, thread = message.message, message.thread
@@ -108,7 +117,7 @@ def admit(
 def places(
     account: AccountChange, message: record_pb2.MessageRecord
 ) -> list[command_pb2.StoredMembership]:
-    """The memberships of a message, for a reply."""
+    """Return the mailbox memberships of a message in the form used in replies."""
     found = []
     for each in message.memberships:
         place = command_pb2.StoredMembership()
@@ -130,11 +139,11 @@ def _fill_place(
 def resolve(
     account: AccountChange, targets: Sequence[command_pb2.Target]
 ) -> list[record_pb2.MailboxRecord]:
-    """The mailboxes that the targets name, each once, in the order asked; the inbox for none."""
+    """Return the distinct mailboxes that `targets` name, in order, or the INBOX if it is empty."""
     if not targets:
         return [account.mailbox_of_role(common_pb2.MAILBOX_ROLE_INBOX)]
     if len(targets) > rules.TARGETS_PER_MESSAGE_MAX:
-        raise limit_reached("targets a message", rules.TARGETS_PER_MESSAGE_MAX)
+        raise limit_reached("target mailboxes per message", rules.TARGETS_PER_MESSAGE_MAX)
     found: dict[int, record_pb2.MailboxRecord] = {}
     for target in targets:
         mailbox = account.mailbox_of(target)
@@ -143,9 +152,10 @@ def resolve(
 
 
 def use_quota(record: record_pb2.AccountRecord, size_bytes: int, factor: int | None = 1) -> None:
-    """Counts a message once, however many mailboxes it is in (RFC 9208 sections 5.1 and 5.2).
+    """Add one message to the account's usage, or raise OVER_QUOTA if it does not fit.
 
-    The usage may reach `factor` times the quota. With None, the quota is not enforced.
+    A message counts once, however many mailboxes it is in (RFC 9208 sections 5.1 and 5.2). The
+    usage may reach `factor` times the quota. If `factor` is None, the quota is not enforced.
     """
     used_bytes = record.used_bytes + size_bytes
     used_messages = record.used_messages + 1
@@ -155,7 +165,7 @@ def use_quota(record: record_pb2.AccountRecord, size_bytes: int, factor: int | N
     ):
         raise Refused(
             error_pb2.ERROR_REASON_OVER_QUOTA,
-            "the account's quota would be passed",
+            "quota exceeded",
             {
                 "used_bytes": record.used_bytes,
                 "max_bytes": record.quota_bytes,

@@ -1,7 +1,7 @@
-"""UpdateMemberships, and moving and copying on top of the same steps.
+"""The UpdateMemberships, MoveMessages and CopyMessages commands.
 
-A message's memberships change within one command, so at every index it is in exactly the mailboxes
-it was in before or those it is in afterwards: a move neither loses nor doubles it.
+All memberships of a message change within one command, so a reader sees either the old or the new
+set of mailboxes. A move can neither lose nor duplicate a message.
 """
 
 from __future__ import annotations
@@ -16,18 +16,22 @@ from mailraft.node.mailstore.messages.selection import Selected
 from mailraft.node.mailstore.transaction import Context
 from mailraft.v1 import error_pb2
 
-# Enough to copy all mail of a full account to the trash. Changing it changes the log format.
+# This factor lets a full account copy all its messages to the trash. Changing it changes the
+# meaning of existing log entries.
 EXCEEDED_QUOTA_FACTOR = 2
 
 
 def update(context: Context, command: command_pb2.UpdateMemberships) -> command_pb2.Reply:
-    """Adds, removes and marks; refused as a whole if a message would be in no mailbox."""
+    """Add messages to mailboxes, remove them from mailboxes, and set their Deleted flags.
+
+    The entire command is rejected if it would leave a message in no mailbox.
+    """
     account = open_account(context, command)
     added = messages.resolve(account, command.add) if command.add else []
     removed = {account.read_mailbox(number).mailbox for number in command.remove}
     marks = {account.read_mailbox(mark.mailbox).mailbox: mark.deleted for mark in command.deleted}
     if any(mailbox.mailbox in removed for mailbox in added):
-        raise bad_field("remove_mailbox_ids: not what is added too")
+        raise bad_field("remove_mailbox_ids: a mailbox cannot be both added and removed")
     selected = selection.select(account, command.messages)
     outcome = command_pb2.ChangeOutcome(
         not_found=selected.not_found, resume_uid=selected.resume_uid
@@ -49,13 +53,13 @@ def update(context: Context, command: command_pb2.UpdateMemberships) -> command_
 
 
 def move(context: Context, command: command_pb2.MoveMessages) -> command_pb2.Reply:
-    """From one mailbox to another (RFC 6851); the flag Deleted stays behind."""
+    """Move messages to another mailbox (RFC 6851). The Deleted flag is not carried over."""
     account = open_account(context, command)
     target = account.mailbox_of(command.target)
     selected = selection.select(account, command.messages)
     source = selected.mailbox or account.read_mailbox(command.source).mailbox
     if selected.mailbox and command.source not in {0, selected.mailbox}:
-        raise bad_field("source_mailbox_id: another than that of the UIDs")
+        raise bad_field("source_mailbox_id: must be the mailbox that the UIDs refer to")
     outcome = command_pb2.MapOutcome(not_found=selected.not_found, resume_uid=selected.resume_uid)
     found: list[tuple[int, Selected]] = []
     for each in selected.found:
@@ -64,7 +68,8 @@ def move(context: Context, command: command_pb2.MoveMessages) -> command_pb2.Rep
             outcome.not_found.append(each.message.message)
         else:
             found.append((place.uid, each))
-    found.sort(key=lambda pair: pair[0])  # UIDs in the target rise as those of the source
+    # Assign the target's UIDs in the order of the source's UIDs.
+    found.sort(key=lambda pair: pair[0])
     for uid, each in found:
         place = memberships.find(each.message, target.mailbox)
         new_message = 0
@@ -87,7 +92,11 @@ def move(context: Context, command: command_pb2.MoveMessages) -> command_pb2.Rep
 
 
 def copy(context: Context, command: command_pb2.CopyMessages) -> command_pb2.Reply:
-    """One membership more of each message, or a new message each of the same bytes."""
+    """Copy messages to a mailbox.
+
+    By default each message gains a membership in the target. With `command.duplicate`, each copy is
+    a new message that shares the body of the original.
+    """
     account = open_account(context, command)
     target = account.mailbox_of(command.target)
     selected = selection.select(account, command.messages)
@@ -125,9 +134,9 @@ def _update_one(
     stays = has.keys() - removed | {mailbox.mailbox for mailbox in added}  # tidy: a plain dict
     if not stays:
         raise Refused(
-            error_pb2.ERROR_REASON_LAST_MEMBERSHIP, "a message would be left in no mailbox"
+            error_pb2.ERROR_REASON_LAST_MEMBERSHIP, "the change would leave a message in no mailbox"
         )
-    # A new membership has no mark yet.
+    # A new membership starts without the Deleted flag.
     marked = [n for n in sorted(marks) if n in stays and marks[n] != has.get(n, False)]
     if not (joins or leaves or marked):
         return each.message

@@ -1,4 +1,4 @@
-"""Finds the messages that a command selects, by id or by UID."""
+"""Finds the messages that a command selects by id or by UID."""
 
 from __future__ import annotations
 
@@ -16,15 +16,22 @@ from mailraft.node.mailstore.queries import queries
 
 @dataclass(frozen=True, slots=True)
 class Selected:
-    """One message, as it is before the command; by UID: and where it was selected."""
+    """A message that a command selected, in its state before the command.
 
-    message: record_pb2.MessageRecord  # shared: edit() gives one to change
+    `uid` and `membership` are set only if the message was selected by UID.
+    """
+
+    # This record is shared. Use edit() to get one that can be modified.
+    message: record_pb2.MessageRecord
     uid: int = 0
     membership: record_pb2.MembershipRecord | None = None
 
     @property
     def modseq(self) -> int:
-        """What unchanged_since is about: by UID of the membership, else of the message."""
+        """The MODSEQ that `unchanged_since` is compared with.
+
+        This is the membership's MODSEQ for a selection by UID, and otherwise the message's.
+        """
         return self.message.modseq if self.membership is None else self.membership.modseq
 
 
@@ -32,22 +39,24 @@ class Selected:
 class Selection:
     found: list[Selected] = field(default_factory=list)
     not_found: list[int] = field(default_factory=list)
-    mailbox: int = 0  # by UID: whose UIDs
-    resume_uid: int = 0  # by UID: the first that is behind the limit of a command, or 0
+    mailbox: int = 0  # For a selection by UID, the mailbox that the UIDs refer to.
+    resume_uid: int = 0  # For a selection by UID, the first UID beyond the command's limit, or 0.
 
 
 def select(account: AccountChange, asked: command_pb2.Selection) -> Selection:
-    """By number, in the order asked, or by UID, in UID order, at most 1,000. Those that do not
-    exist are named by number, and passed over by UID (RFC 9051 section 6.4.9).
+    """Return up to 1,000 messages that a command selects by message number or by UID.
+
+    A selection by number keeps the requested order and reports missing messages in `not_found`. A
+    selection by UID is in UID order and ignores missing UIDs (RFC 9051 section 6.4.9).
     """
     if asked.HasField("uids"):
         if asked.messages:
-            raise bad_field("messages: by id or by UID")
+            raise bad_field("messages: select either by id or by UID, not both")
         return _by_uid(account, asked.uids)
     if len(asked.messages) > rules.MESSAGES_PER_COMMAND_MAX:
         raise limit_reached("messages", rules.MESSAGES_PER_COMMAND_MAX)
     if len(set(asked.messages)) != len(asked.messages):
-        raise bad_field("messages: without repetition")
+        raise bad_field("messages: must not contain duplicates")
     selection = Selection()
     for number in asked.messages:
         message = read(account, number)
@@ -59,7 +68,10 @@ def select(account: AccountChange, asked: command_pb2.Selection) -> Selection:
 
 
 def read(account: AccountChange, number: int) -> record_pb2.MessageRecord | None:
-    """A message, not to be changed; None when only deleted mailboxes hold it."""
+    """Return a message record that must not be modified.
+
+    Returns None if the message does not exist or is only in deleted mailboxes.
+    """
     key = keys.message_record(account.prefix, number)
     message = account.txn.read(key, record_pb2.MessageRecord)
     if message is None or not account.doomed:
@@ -69,10 +81,13 @@ def read(account: AccountChange, number: int) -> record_pb2.MessageRecord | None
 
 
 def edit(account: AccountChange, number: int) -> record_pb2.MessageRecord:
-    """A message of a selection, to change in place. It has left mailboxes that are deleted."""
+    """Return a selected message's record for editing in place.
+
+    Any memberships in deleted mailboxes are removed from the record first.
+    """
     key = keys.message_record(account.prefix, number)
     message = account.txn.edit(key, record_pb2.MessageRecord)
-    assert message is not None, f"message {number} was selected"
+    assert message is not None, f"selected message {number} is missing"
     if account.doomed:
         for membership in [each for each in message.memberships if each.mailbox in account.doomed]:
             memberships.drop_index(account, message, membership)
@@ -92,20 +107,22 @@ def _by_uid(account: AccountChange, asked: command_pb2.UidSelection) -> Selectio
                 return selection
             number = int.from_bytes(stored)
             message = read(account, number)
-            assert message is not None, f"UID {uid} names message {number}, which is not there"
+            assert message is not None, f"UID {uid} refers to missing message {number}"
             membership = memberships.find(message, asked.mailbox)
-            assert membership is not None, f"message {number} has UID {uid}, and does not say so"
+            assert membership is not None, f"message {number} has no membership for UID {uid}"
             selection.found.append(Selected(message, uid, membership))
     return selection
 
 
 def _pairs(numbers: Sequence[int]) -> list[tuple[int, int]]:
     if len(numbers) % 2 or len(numbers) > 2 * rules.UID_PAIRS_PER_COMMAND_MAX:
-        raise bad_field(f"ranges: pairs, at most {rules.UID_PAIRS_PER_COMMAND_MAX}")
+        raise bad_field(f"ranges: must be at most {rules.UID_PAIRS_PER_COMMAND_MAX} pairs of UIDs")
     previous = 0
     pairs = list(zip(numbers[::2], numbers[1::2], strict=True))
     for first, last in pairs:
         if not previous < first <= last:
-            raise bad_field("ranges: ascending, not overlapping, from 1")
+            raise bad_field(
+                "ranges: must be ascending, must not overlap, and must start at UID 1 or higher"
+            )
         previous = last
     return pairs

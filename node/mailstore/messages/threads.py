@@ -1,13 +1,16 @@
 """Assigns messages to threads.
 
-The simple way: an account keeps, for each message id that a message of it named, the thread of
-the first message that did. A new message joins the thread of the first of its own keys that is
-known (its own id, then what it answers, nearest first), else it starts a thread of its own number.
-A thread is set at delivery and never changes (RFC 8621 section 3), so two threads that a later
-message turns out to join stay two, and subjects are not compared.
+For each Message-ID that any of its messages has mentioned, an account stores the thread of the
+first message that mentioned it. A new message joins the thread of its first known id (its own id,
+then the ids that it replies to, nearest first). If no id is known, the message starts a thread that
+has the message's number.
 
-Message ids come hashed in the command: the proposer reads `derived`, apply does not. A
-forged collision puts a message into a thread of the account that it could as well have named.
+The thread is assigned at delivery and never changes (RFC 8621 section 3). Two threads are not
+merged when a later message links them, and subjects are not compared.
+
+The command contains hashes of the ids, called thread keys, because only the proposer decodes
+`derived`. A forged hash collision can only put a message into a thread of the same account, which
+the sender could also have referenced directly.
 """
 
 from __future__ import annotations
@@ -23,11 +26,14 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import message_pb2
 
-key_of = xxhash.xxh3_64_intdigest  # of a message id
+key_of = xxhash.xxh3_64_intdigest  # Returns the thread key of a Message-ID.
 
 
 def fill_keys(command: command_pb2.Command) -> None:
-    """What a proposer does to each command: thread_keys, where they are empty, from derived."""
+    """Compute the missing thread keys of a command's messages from their `derived` metadata.
+
+    The proposer calls this for every command.
+    """
     match command.WhichOneof("action"):
         case "deliver":
             deliver = command.deliver
@@ -42,8 +48,10 @@ def fill_keys(command: command_pb2.Command) -> None:
 
 
 def keys_of(derived: message_pb2.Derived) -> list[int]:
-    """The message's own id first, then those that it answers, nearest first: In-Reply-To, then
-    References backwards (RFC 5322 section 3.6.4).
+    """Return the thread keys of a message: hashes of its own id and of the ids it replies to.
+
+    The message's own id comes first, then In-Reply-To, then References in reverse order (RFC 5322
+    section 3.6.4).
     """
     envelope = derived.envelope
     answered = (*envelope.in_reply_to[:], *derived.references[::-1])
@@ -53,7 +61,7 @@ def keys_of(derived: message_pb2.Derived) -> list[int]:
 
 
 def _keys_of_bytes(derived: bytes) -> list[int]:
-    """Unreadable bytes have none."""
+    """Return the thread keys of a serialized Derived, or none if it cannot be decoded."""
     try:
         return keys_of(message_pb2.Derived.FromString(derived))
     except DecodeError:
@@ -61,8 +69,10 @@ def _keys_of_bytes(derived: bytes) -> list[int]:
 
 
 def join(txn: Transaction, prefix: bytes, thread_keys: Sequence[int], otherwise: int) -> int:
-    """The thread of a new message; counts it under each of its keys (each once, sorted or not).
-    `otherwise` is its thread if no key is known: its own number, or that of what it is a copy of.
+    """Return the thread of a new message, and add a reference to each of its thread keys.
+
+    The keys must be distinct. If no key is known, the thread is `default_thread`: the message's own
+    number or, for a copy, the thread of the original.
     """
     unknown = []
     thread = 0
@@ -83,11 +93,11 @@ def join(txn: Transaction, prefix: bytes, thread_keys: Sequence[int], otherwise:
 
 
 def leave(txn: Transaction, prefix: bytes, thread_keys: Sequence[int]) -> None:
-    """A message that was counted under these keys is gone; a key goes with its last message."""
+    """Release a purged message's references to its thread keys, and delete unreferenced keys."""
     for digest in thread_keys:
         key = keys.thread_key(prefix, digest)
         row = txn.edit(key, record_pb2.ThreadKeyRecord)
-        assert row is not None, "a message was counted under a thread key that is not there"
+        assert row is not None, "a message references a missing thread key"
         row.references -= 1
         if not row.references:
             txn.delete(key)

@@ -1,4 +1,4 @@
-"""UndeleteMessages: expunged messages come back, under their ids and with new UIDs."""
+"""The UndeleteMessages command, which restores expunged messages with new UIDs."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ from mailraft.node.mailstore.messages import expunge, messages
 from mailraft.node.mailstore.transaction import Context, Transaction
 from mailraft.v1 import common_pb2
 
-_WALKED_MAX = 2_000  # rows of expunged messages, found or expired, that one command looks at
+_WALKED_MAX = 2_000  # The maximum number of expunged rows, expired or not, that one command scans.
 
 
 def undelete(context: Context, command: command_pb2.UndeleteMessages) -> command_pb2.Reply:
-    """All that can be brought back, or, if the quota does not allow it, none."""
+    """Restore the requested expunged messages that are still recoverable.
+
+    The messages keep their ids. If they do not all fit in the quota, none is restored.
+    """
     account = open_account(context, command)
     target = [account.mailbox_of(command.target)] if command.HasField("target") else []
     rows, outcome = find(context.txn, account.prefix, context.now_ms, command)
@@ -42,7 +45,10 @@ def undelete(context: Context, command: command_pb2.UndeleteMessages) -> command
 def preview(
     view: View, account_id: str, now_ms: int, command: command_pb2.UndeleteMessages
 ) -> command_pb2.UndeleteOutcome:
-    """What could be brought back, with the memberships that it had."""
+    """Return the messages that an undelete command would restore, without changing anything.
+
+    Each message is listed with the memberships that it had when it was expunged.
+    """
     prefix = prefix_of(account_id)
     if view.get(keys.account_record(prefix)) is None:
         raise account_not_found()
@@ -54,8 +60,10 @@ def preview(
 def since(
     view: View, account_id: str, now_ms: int, asked: command_pb2.ExpungedSince, end: bytes = b""
 ) -> tuple[list[int], bytes]:
-    """What a command proposed now could bring back of what was expunged since a time, newest first:
-    as much as one look finds, and the `end` of the next one; empty: that was all.
+    """Return one page of the recoverable messages that were expunged since a given time.
+
+    The result is a list of message numbers, newest first, and the `end` argument for the next page,
+    which is empty after the last page.
     """
     txn = Transaction(view)
     now_ms = shard_clock.advance(txn, now_ms)
@@ -67,14 +75,18 @@ def since(
 def find(
     txn: Transaction, prefix: bytes, now_ms: int, command: command_pb2.UndeleteMessages
 ) -> tuple[Sequence[record_pb2.ExpungedRecord], command_pb2.UndeleteOutcome]:
-    """The rows that are asked for and not expired; and what there is to say of the rest."""
+    """Return the unexpired rows of the expunged messages that an undelete command selects.
+
+    The second result is an outcome that lists the missing messages and says whether more remain.
+    """
     outcome = command_pb2.UndeleteOutcome()
     found: list[record_pb2.ExpungedRecord] = []
     if command.HasField("since"):
         if command.messages:
-            raise bad_field("selector: by id or by time")
-        # Leaders before 0.3.0 propose it: there may be more and nothing found, again and again,
-        # until what is expired is cleared away. Now they name the messages, which `since` finds.
+            raise bad_field("selector: select either by id or by time, not both")
+        # Only leaders before 0.3.0 propose a selection by time. It can repeatedly find nothing and
+        # still report more, until the expired rows are purged. Current leaders resolve the time to
+        # message numbers with list_expunged_since().
         outcome.more = bool(_since(txn, prefix, now_ms, command.since, found))
         return found, outcome
     if len(command.messages) > rules.MESSAGES_PER_COMMAND_MAX:
@@ -89,7 +101,7 @@ def find(
 
 
 def shown(message: record_pb2.MessageRecord) -> record_pb2.MessageRecord:
-    """The record without the fields that no reply has."""
+    """Return a copy of a message record without the fields that replies omit."""
     copy = record_pb2.MessageRecord()
     copy.CopyFrom(message)
     copy.derived = b""
@@ -105,23 +117,26 @@ def _since(
     found: list[record_pb2.ExpungedRecord],
     end: bytes = b"",
 ) -> bytes:
-    """Newest first, from `end` on; the next one's, empty: there is no more."""
+    """Append recoverable expunged rows with keys below `end` to `rows_out`, newest first.
+
+    Returns the `end` for the next call, or empty bytes if the scan is complete.
+    """
     start = keys.expunged_at(prefix, asked.mailbox)
     rows = txn.scan(start, end or keys.after(start[:-16]), reverse=True)
     for walked, (key, _) in enumerate(rows):
         row = expunge.expunged_row(txn, prefix, keys.message_of(key))
-        assert row is not None, "an expunged_at row of a message that is not kept"
+        assert row is not None, "an expunged_at row refers to a missing expunged message"
         if row.expunged_ms < asked.from_ms:
             return b""
         if len(found) >= rules.MESSAGES_PER_COMMAND_MAX or walked >= _WALKED_MAX:
-            return key + b"\0"  # this one is still to be looked at
+            return key + b"\0"  # The next call must include this row.
         if row.expires_ms > now_ms:
             found.append(row)
     return b""
 
 
 def _home(account: AccountChange, row: record_pb2.ExpungedRecord) -> list[record_pb2.MailboxRecord]:
-    """Where it was; if none of that is there any more, the inbox."""
+    """Return the former mailboxes of an expunged message that still exist, or else the INBOX."""
     were = [account.mailbox(place.mailbox) for place in row.message.memberships]
     there = [mailbox for mailbox in were if mailbox is not None]
     return there or [account.mailbox_of_role(common_pb2.MAILBOX_ROLE_INBOX)]

@@ -1,9 +1,9 @@
-"""Uploads of large messages: part after part, each a body in a log entry of its own.
+"""Resumable uploads of large messages, in which each part is a body in its own log entry.
 
-An upload is named by its request_id within an account. Its row knows the parts that are there, so
-it can go on at any leader; a part that is out of step is refused with the offset to go on at. With
-the last part it is a blob of all of them (blobs.compose), which stays for a while without a
-message. Nothing is copied.
+An upload is identified by its request_id within an account. Its row lists the parts received so
+far, so any leader can continue it. A part with the wrong offset is rejected with the offset at
+which to resume. The last part turns the upload into a blob (blobs.compose), which is kept for a
+limited time if no message references it. No data is copied.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ from mailraft.v1 import error_pb2
 
 
 def begin(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
-    """Where the upload goes on: at 0, where an earlier attempt got to, or nowhere: it is done."""
+    """Start or resume an upload, and reply with the offset at which the client must continue.
+
+    The offset is 0 for a new upload. If the upload is already complete, the reply names its blob.
+    """
     asked = command.begin_upload
     prefix = prefix_of(asked.account_id)
     account = _account(context.txn, prefix)
@@ -37,13 +40,13 @@ def begin(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
     if 0 < account.quota_bytes < account.used_bytes + asked.size_bytes:
         raise Refused(
             error_pb2.ERROR_REASON_OVER_QUOTA,
-            "the account's quota would be passed",
+            "quota exceeded",
             {"used_bytes": account.used_bytes, "max_bytes": account.quota_bytes},
         )
     rows = context.txn.scan(keys.upload(prefix), keys.after(keys.upload(prefix)))
     if sum(1 for _ in islice(rows, rules.UPLOADS_PER_ACCOUNT_MAX)) == rules.UPLOADS_PER_ACCOUNT_MAX:
         raise Refused(
-            error_pb2.ERROR_REASON_OVERLOADED, "the account has as many uploads open as it may"
+            error_pb2.ERROR_REASON_OVERLOADED, "the account has too many open uploads; retry later"
         )
     upload = record_pb2.UploadRecord(
         format=rules.FORMAT,
@@ -57,7 +60,7 @@ def begin(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
 
 
 def part(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
-    """Takes what follows the parts that are there, and nothing else."""
+    """Append one part to an upload. The part must start where the previous part ended."""
     asked = command.upload_part
     prefix = prefix_of(asked.account_id)
     account = _account(context.txn, prefix)
@@ -67,14 +70,17 @@ def part(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
     if upload is None or asked.offset_bytes != stored_bytes:
         raise Refused(
             error_pb2.ERROR_REASON_UPLOAD_OFFSET_MISMATCH,
-            f"the upload goes on at {stored_bytes}",
+            f"wrong upload offset; resume at offset {stored_bytes}",
             {"offset_bytes": stored_bytes},
         )
     received_bytes = stored_bytes + body.size_bytes
     if not 0 < body.size_bytes <= rules.UPLOAD_PART_MAX_BYTES or received_bytes > upload.size_bytes:
-        raise bad_field("body: larger than a part, or than what is missing")
+        raise bad_field(
+            "body: the part is empty, exceeds the maximum part size, or exceeds the rest of the "
+            "upload"
+        )
     if body.size_bytes < rules.UPLOAD_PART_MIN_BYTES and received_bytes < upload.size_bytes:
-        raise bad_field("body: smaller than a part, and not the last one")
+        raise bad_field("body: only the last part may be smaller than the minimum part size")
     blobs.hold(context.txn, body)
     upload.received_bytes = received_bytes
     upload.stored_bytes += body.stored_bytes
@@ -91,7 +97,7 @@ def part(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
 
 
 def drop(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
-    """Frees the parts of an upload. One that is finished stays, and one that is not there is."""
+    """Abort an upload and free its parts. A completed or unknown upload is left unchanged."""
     prefix = prefix_of(command.drop_upload.account_id)
     account = _account(context.txn, prefix)
     key = keys.upload(prefix, command.request_id)
@@ -102,7 +108,10 @@ def drop(context: Context, command: command_pb2.Command) -> command_pb2.Reply:
 
 
 def expire(txn: Transaction, prefix: bytes, due_ms: int, now_ms: int) -> bool:
-    """Frees what was not finished by due_ms; whether there is more: never, they are few."""
+    """Remove an account's incomplete uploads that expired at or before `due_ms`.
+
+    Always returns False (no more work), because an account has few uploads.
+    """
     for key, value in _rows(txn, prefix):
         upload = record_pb2.UploadRecord.FromString(value)
         if upload.expires_ms <= due_ms and not _complete(upload):
@@ -111,8 +120,9 @@ def expire(txn: Transaction, prefix: bytes, due_ms: int, now_ms: int) -> bool:
 
 
 def clear(txn: Transaction, prefix: bytes, now_ms: int, left: int) -> int:
-    """Of an account that was deleted: all its uploads, or as many as have `left` parts; what is
-    left then.
+    """Remove uploads of a deleted account until `budget` parts have been removed.
+
+    Returns the unused part of the budget.
     """
     for key, value in _rows(txn, prefix):
         if left <= 0:
@@ -124,7 +134,7 @@ def clear(txn: Transaction, prefix: bytes, now_ms: int, left: int) -> int:
 
 
 def forget(txn: Transaction, key: bytes, upload: record_pb2.UploadRecord, now_ms: int) -> None:
-    """Removes the row of an upload, and frees its parts if it is not finished."""
+    """Delete the row of an upload, and free its parts if the upload is incomplete."""
     txn.delete(key)
     if _complete(upload):
         blobs.disown(txn, upload)
@@ -143,7 +153,8 @@ def _rows(txn: Transaction, prefix: bytes) -> list[tuple[bytes, bytes]]:
 
 
 def _account(txn: Transaction, prefix: bytes) -> record_pb2.AccountRecord:
-    # Not to be changed: an upload is no change of its account until a message refers to it.
+    # The record is only read, because an upload does not change its account until a message
+    # references the blob.
     account = txn.read(keys.account_record(prefix), record_pb2.AccountRecord)
     if account is None:
         raise account_not_found()
@@ -152,11 +163,11 @@ def _account(txn: Transaction, prefix: bytes) -> record_pb2.AccountRecord:
 
 def _check_form(asked: command_pb2.BeginUpload, request_id: bytes) -> None:
     if not request_id:
-        raise bad_field("request_id: an upload is named by it")
+        raise bad_field("request_id: is required because it identifies the upload")
     if not asked.size_bytes:
         raise bad_field("size_bytes: must not be 0")
     if len(asked.sha256) != 32:
-        raise bad_field("sha256: 32 bytes")
+        raise bad_field("sha256: must be 32 bytes long")
     if asked.size_bytes > rules.UPLOAD_MAX_BYTES:
         raise Refused(
             error_pb2.ERROR_REASON_MESSAGE_TOO_LARGE,

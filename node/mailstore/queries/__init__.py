@@ -1,1 +1,1 @@
-"""Reads of what the state machine wrote: pages, search, threads, changes."""
+"""Read-only queries of the mail state: listings, search, threads and changes."""

@@ -1,8 +1,9 @@
-"""Changes of an account since a state, from the change records that every command writes.
+"""Lists the changes of an account since a given state, from its change records.
 
-Each MODSEQ of an account has one row, so a MODSEQ without one is history that is gone: that is
-STATE_TOO_OLD, and never passed over (RFC 8620 section 5.2, cannotCalculateChanges). A page may end
-within a row: a command may change more than a page holds. The place within is part of the state.
+Every MODSEQ of an account has one change record, so a missing record means that the history was
+trimmed. This raises STATE_TOO_OLD and is never skipped (cannotCalculateChanges in RFC 8620 section
+5.2). One command can change more objects than fit in a page, so a page can end inside a record, and
+the offset in the record is part of the state.
 """
 
 from __future__ import annotations
@@ -20,39 +21,50 @@ from mailraft.node.mailstore.queries import queries
 from mailraft.v1 import error_pb2
 
 Kind: TypeAlias = record_pb2.ObjectKind.ValueType
-# Threads have no records, and so no number among the kinds of those: they change with the messages
-# that come into them and go (RFC 8621 section 3).
+# Threads have no records and therefore no ObjectKind value. A thread changes when a message joins
+# or leaves it (RFC 8621 section 3).
 THREAD = record_pb2.ObjectKind.ValueType(100)
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
 _CREATED = record_pb2.CHANGE_KIND_CREATED
 _DESTROYED = record_pb2.CHANGE_KIND_DESTROYED
 
-WALKED_MAX = 8_000  # changes that one page walks, asked for or not: about 20 ms of a node's time
-SUMMED_ROWS_MAX = 200  # rows that a summary reads; past it everything may have changed
+# The maximum number of changes, of any kind, that one page scans. It limits the time spent on the
+# event loop.
+WALKED_MAX = 8_000
+# The maximum number of change records that a summary reads. Beyond it, the summary reports that
+# anything may have changed.
+SUMMED_ROWS_MAX = 200
 SUMMED_MAILBOXES_MAX = 100
 
 
 class Place(NamedTuple):
-    """Up to where changes are known: all of `modseq`, and `position` changes of the next one."""
+    """A position in an account's change history.
+
+    It covers all changes up to `modseq` and the first `position` changes of the next MODSEQ.
+    """
 
     modseq: int
     position: int = 0
 
     @property
     def reached_modseq(self) -> int:
-        """The MODSEQ that a view must have for this place to be in it."""
+        """The lowest account MODSEQ at which a replica's state contains this position."""
         return self.modseq + (1 if self.position else 0)
 
 
 @dataclass(slots=True)
 class Changed:
-    """Numbers of objects of one kind, each in one list, in the order of their first change."""
+    """The numbers of the created, updated and destroyed objects of one kind.
+
+    Each number is in only one list, and each list is in the order of first change.
+    """
 
     created: list[int] = field(default_factory=list)
     updated: list[int] = field(default_factory=list)
     destroyed: list[int] = field(default_factory=list)
-    only_counts: bool = False  # of mailboxes: none was renamed, moved, ...
+    # For mailboxes: only their counters changed, not their names or other properties.
+    only_counts: bool = False
 
     @property
     def any(self) -> bool:
@@ -68,15 +80,15 @@ class Changes:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """What kinds changed, and which mailboxes; None: too many to list."""
+    """The kinds of objects and the mailboxes that changed. None means too many to list."""
 
     modseq: int
     kinds: frozenset[Kind] | None
-    mailboxes: dict[int, int] | None  # number -> highest_modseq now
+    mailboxes: dict[int, int] | None  # Maps each mailbox number to its current highest_modseq.
 
 
 class _Fate:
-    """What became of one object within a page: only its first and its last change count."""
+    """The net effect of a page of changes on one object: whether it existed before and after."""
 
     __slots__ = ("existed", "exists")
 
@@ -86,18 +98,18 @@ class _Fate:
 
 
 class _Page:
-    """Changes, gathered until they are as many ids as were asked."""
+    """Collects changes until the page contains the requested number of object ids."""
 
     def __init__(self, kinds: Collection[Kind] | None, count: int) -> None:
         self._threads_wanted = kinds is None or THREAD in kinds
         self._kinds, self._count = kinds, count
         self._fates: dict[tuple[Kind, int], _Fate] = {}
         self._walked = 0
-        # thread -> fates of the messages that came into it or went.
+        # Maps each thread to the net changes of the messages that joined or left it.
         self.threads: dict[int, dict[int, _Fate]] = {}
 
     def take(self, change: record_pb2.ObjectChange) -> bool:
-        """False, with nothing taken, when the page is full."""
+        """Add a change to the page and return True, or return False if the page is full."""
         key = change.object, change.number
         wanted = self._kinds is None or change.object in self._kinds
         thread = change.thread if self._threads_wanted else 0
@@ -119,16 +131,18 @@ class _Page:
         return found
 
     def threads_changed(self, view: View, prefix: bytes, *, whole: bool) -> Changed:
-        """A thread is there while a message of it is. Where the page ends before the last change,
-        what is there now may be newer than it: the next page may have such a thread again.
+        """Return the threads that this page's message changes created, updated or destroyed.
+
+        A thread exists while it has a message. If the page is not the last one, the current state
+        can be newer than the page, so the next page may report the same thread again.
         """
         found = Changed()
         for thread, fates in self.threads.items():
             fate = _Fate(record_pb2.CHANGE_KIND_UPDATED)
             fate.exists = _any_member(view, prefix, thread, ())
             if not any(each.existed for each in fates.values()):
-                # It was there before if a message is that did not come within this page.
-                first = fates.get(thread)  # a thread has the number of its first message
+                # The thread existed before if it has a message that was not added within this page.
+                first = fates.get(thread)  # A thread has the number of its first message.
                 began = first is not None and not first.existed
                 fate.existed = _any_member(view, prefix, thread, fates) if whole else not began
             _list(found, thread, fate)
@@ -153,7 +167,7 @@ def _list(changed: Changed, number: int, fate: _Fate) -> None:
 
 
 def _any_member(view: View, prefix: bytes, thread: int, but: Collection[int]) -> bool:
-    """Whether the thread has a message besides these."""
+    """Return whether a thread contains any message whose number is not in `excluded`."""
     start = keys.thread_member(prefix, thread)
     for key, _ in view.scan(start, keys.thread_member(prefix, thread + 1)):
         if keys.message_of(key) not in but:
@@ -164,10 +178,12 @@ def _any_member(view: View, prefix: bytes, thread: int, but: Collection[int]) ->
 def changes(
     view: View, account_id: str, since: Place, kinds: Collection[Kind] | None, count: int
 ) -> Changes:
-    """Everything that changed behind `since`, of these kinds (None: of all), at most `count` ids.
+    """Return a page of up to `count` ids of objects that changed after the position `since`.
 
-    Created and then updated is created; created and then destroyed is in no list; updated and then
-    destroyed is destroyed; destroyed and then brought back is updated. Raises STATE_TOO_OLD.
+    Only the given `kinds` of objects are listed, or all kinds if it is None. An object that was
+    created and then updated is reported as created; created and then destroyed, not at all; updated
+    and then destroyed, as destroyed; destroyed and then undeleted, as updated. Raises STATE_TOO_OLD
+    if the history was trimmed.
     """
     prefix, record = prefix_of(account_id), queries.account(view, account_id)
     page = _Page(kinds, count)
@@ -192,7 +208,10 @@ def changes(
 
 
 def summary(view: View, account_id: str, since: Place) -> Summary:
-    """What kinds of objects and which mailboxes changed behind `since`. Raises STATE_TOO_OLD."""
+    """Return the kinds of objects and the mailboxes that changed after the position `since`.
+
+    Raises STATE_TOO_OLD if the history was trimmed.
+    """
     prefix, record = prefix_of(account_id), queries.account(view, account_id)
     kinds: set[Kind] = set()
     numbers: dict[int, None] = {}
@@ -216,7 +235,7 @@ def summary(view: View, account_id: str, since: Place) -> Summary:
 
 
 def check_held(view: View, account_id: str, since: Place) -> None:
-    """Raises STATE_TOO_OLD when not everything behind `since` is held any more."""
+    """Raise STATE_TOO_OLD if any change after the position `since` has been trimmed."""
     prefix, record = prefix_of(account_id), queries.account(view, account_id)
     for _ in _rows(view, prefix, since, record.modseq):
         return
@@ -229,7 +248,10 @@ def state_too_old(message: str) -> Refused:
 def _rows(
     view: View, prefix: bytes, since: Place, last: int
 ) -> Iterator[tuple[int, record_pb2.ChangeRecord]]:
-    """Every row behind `since` up to the account's MODSEQ, without a gap."""
+    """Yield the change records after `since` up to the MODSEQ `last`, each with its MODSEQ.
+
+    Raises STATE_TOO_OLD if a record is missing.
+    """
     expected = since.modseq + 1
     end = keys.change(prefix, last + 1)
     for key, value in view.scan(keys.change(prefix, expected), end):
@@ -239,14 +261,16 @@ def _rows(
         yield modseq, record_pb2.ChangeRecord.FromString(value)
         expected += 1
     if expected <= last:
-        raise state_too_old(f"changes of MODSEQ {expected} are no longer held")
+        raise state_too_old(
+            f"the changes at MODSEQ {expected} are no longer retained; resynchronize in full"
+        )
 
 
 def _only_counts(view: View, prefix: bytes, numbers: list[int], since: Place) -> bool:
     for number in numbers:
         stored = view.get(keys.mailbox_record(prefix, number))
         if stored is None:
-            return False  # destroyed meanwhile: a later page says so
+            return False  # The mailbox was destroyed since then, which a later page reports.
         if record_pb2.MailboxRecord.FromString(stored).object_modseq > since.modseq:
             return False
     return True

@@ -1,4 +1,4 @@
-"""Changes of one mailbox since a MODSEQ (QRESYNC, RFC 7162)."""
+"""Lists the changes of one mailbox since a MODSEQ (QRESYNC, RFC 7162)."""
 
 from __future__ import annotations
 
@@ -14,17 +14,18 @@ from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.queries.changes import state_too_old
 
-# Set in a MODSEQ (which is below 2^63) while a client that knew nothing reads page by page: what
-# vanished before it began is nothing to it, so that tombstones that are gone are no gap.
+# This bit is set in the returned MODSEQ (real values are below 2^63) while a client pages through
+# its initial synchronization. UIDs that vanished before it started are irrelevant to it, so trimmed
+# history is not an error.
 FROM_NOTHING = 1 << 63
-# What a page's changes may say; past it the page ends where the next MODSEQ begins.
+# When a page exceeds this size, it ends before the next MODSEQ.
 PAGE_MAX_BYTES = 2 * 1024 * 1024
-_CHANGE_BYTES = 48  # of one without keywords
+_CHANGE_BYTES = 48  # The approximate size of a change without keywords.
 
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """A message as the mailbox shows it."""
+    """The current UID, MODSEQ and flags of a changed message in one mailbox."""
 
     uid: int
     message: int
@@ -37,28 +38,31 @@ class Shown:
 class MailboxChanges:
     mailbox: record_pb2.MailboxRecord
     changed: list[Shown] = field(default_factory=list)
-    vanished: list[int] = field(default_factory=list)  # UIDs, ascending
-    modseq: int = 0  # what is known with this page; the next `since`
+    vanished: list[int] = field(default_factory=list)  # UIDs in ascending order.
+    modseq: int = 0  # The MODSEQ that this page reaches, to be passed as the next `since`.
     more: bool = False
 
 
 def mailbox_changes(
     view: View, account_id: str, number: int, uid_validity: int, since: int, count: int
 ) -> MailboxChanges:
-    """What changed behind the MODSEQ `since` (0: the whole mailbox), by rising MODSEQ, in about
-    `count` changes: a page never ends within the changes of one MODSEQ.
+    """Return a page of about `count` changes of a mailbox after the MODSEQ `since`.
 
-    Raises UID_VALIDITY_MISMATCH, STATE_TOO_OLD.
+    Changes are in MODSEQ order, and the changes of one MODSEQ are never split across pages. If
+    `since` is 0, all messages of the mailbox are listed. Raises UID_VALIDITY_MISMATCH or
+    STATE_TOO_OLD.
     """
     record = queries.mailbox(view, account_id, number)
     queries.check_uid_validity(record, uid_validity)
     prefix = prefix_of(account_id)
     from_nothing = not since or bool(since & FROM_NOTHING)
     since &= ~FROM_NOTHING
-    # Whoever knows its last change misses nothing, however long ago that was.
+    # A client that has seen the mailbox's last change misses nothing, however old that change is.
     gap_below = min(queries.account(view, account_id).trimmed_modseq, record.highest_modseq)
     if not from_nothing and since < gap_below:
-        raise state_too_old("vanished UIDs of that time are no longer held")
+        raise state_too_old(
+            "expunged UIDs since this MODSEQ are no longer retained; resynchronize in full"
+        )
     page = MailboxChanges(record, modseq=max(since, record.highest_modseq))
     size_bytes = taken = 0
     last = since
@@ -99,14 +103,17 @@ def ranges(uids: Sequence[int], known: Sequence[tuple[int, int]]) -> list[tuple[
 def _rows(
     view: View, prefix: bytes, number: int, since: int
 ) -> Iterator[tuple[int, int, bytes | None]]:
-    """(MODSEQ, UID, message or None) of what changed and of what vanished, by rising MODSEQ."""
+    """Return an iterator over a mailbox's changes after `since`, in MODSEQ order.
+
+    Each item is (MODSEQ, UID, encoded message number), with None as the number of a vanished UID.
+    """
     touched = view.scan(keys.touched(prefix, number, since + 1), keys.touched(prefix, number + 1))
     vanished = view.scan(
         keys.vanished(prefix, number, since + 1), keys.vanished(prefix, number + 1)
     )
     changes = ((*keys.mailbox_change_of(key), value) for key, value in touched)
     if not since:
-        return changes  # a client that knows nothing misses nothing that vanished
+        return changes  # An initial synchronization does not need the vanished UIDs.
     gone = ((*keys.mailbox_change_of(key), None) for key, _ in vanished)
     return merge(changes, gone, key=lambda row: row[:2])
 
@@ -114,7 +121,7 @@ def _rows(
 def _shown(view: View, prefix: bytes, number: int, uid: int, target: bytes) -> Shown:
     message = int(keys.U64.unpack(target)[0])
     stored = view.get(keys.message_record(prefix, message))
-    assert stored is not None, f"a change names message {message}, which is not there"
+    assert stored is not None, f"a change row refers to missing message {message}"
     record = record_pb2.MessageRecord.FromString(stored)
     member = next(each for each in record.memberships if each.mailbox == number)
     assert member.uid == uid, f"message {message} has UID {member.uid}, not {uid}"

@@ -1,28 +1,27 @@
-"""Rows that record changes of a mailbox, for QRESYNC.
+"""Maintains the rows that record the changes of a mailbox for QRESYNC.
 
-    touched (mailbox, MODSEQ, UID) -> message number, u64
-        One row for every message in the mailbox, under MembershipRecord.modseq: the last change
-        that this mailbox shows of it (it came in, its keywords, its flag Deleted). A later change
-        moves the row. So the rows above a MODSEQ are each message that changed since, once, in
-        MODSEQ order, and the rows above 0 are the whole mailbox.
+A `touched` row maps (mailbox, MODSEQ, UID) to a 64-bit message number. Every message in the mailbox
+has one, under MembershipRecord.modseq, the MODSEQ of its last change in this mailbox (arrival,
+keywords or Deleted flag). A later change moves the row. The rows above a MODSEQ therefore list each
+message that changed since then exactly once, and the rows above 0 list the entire mailbox.
 
-    vanished (mailbox, MODSEQ, UID) -> empty
-        One row for every UID that left the mailbox (expunged, moved away, taken out), under the
-        MODSEQ of the change that removed it. A UID never comes back, so it has at most one row.
+A `vanished` row has the key (mailbox, MODSEQ, UID) and no value. Every UID that left the mailbox
+has one, under the MODSEQ of its removal. UIDs are never reused, so a UID has at most one such row.
 
-    ListMailboxChanges(since) = both scanned from (mailbox, since + 1), merged by MODSEQ (RFC 7162
-    section 3.2.5). All rows of one command have its MODSEQ, so a page that ends between two
-    MODSEQs never splits a command.
+ListMailboxChanges scans both kinds of rows from (mailbox, since + 1) and merges them by MODSEQ (RFC
+7162 section 3.2.5). All rows of one command share a MODSEQ, so a page that ends between two MODSEQs
+never splits a command.
 
-    Trimming removes vanished rows up to AccountRecord.trimmed_modseq, together with the change
-    records up to there: a `since` below trimmed_modseq is STATE_TOO_OLD. touched rows stay.
+Trimming removes the vanished rows and the change records up to AccountRecord.trimmed_modseq, and
+keeps the touched rows. A `since` below trimmed_modseq raises STATE_TOO_OLD.
 
-    A mailbox that is deleted loses all its rows with the last of its messages. The mailbox record
-    goes first: no reader gets here without it.
+The rows of a deleted mailbox are removed together with its last message. The mailbox record is
+removed first, so no reader can reach them in the meantime.
 
-For threads: thread_member (thread, message) -> empty, one row for every message that is in a
-mailbox, in message (so delivery) order. For the change feed: ObjectChange.thread of a message that
-was created or destroyed; an id that was destroyed may be created again, by undeletion.
+Two related structures are maintained elsewhere. A `thread_member` row with the key (thread,
+message) exists for every message that is in a mailbox, in delivery order. For the change feed,
+ObjectChange.thread is set when a message is created or destroyed; undeletion can create a destroyed
+id again.
 """
 
 from __future__ import annotations
@@ -34,7 +33,11 @@ from mailraft.node.mailstore.transaction import Transaction
 def touch(
     txn: Transaction, prefix: bytes, mailbox: int, uid: int, message: int, before: int, modseq: int
 ) -> None:
-    """The mailbox shows a change of a message; `before` is the last one's MODSEQ, 0 for none."""
+    """Record that a message changed in a mailbox at `modseq`.
+
+    `previous_modseq` is the MODSEQ of the message's previous change there, or 0 if it has just
+    arrived.
+    """
     if before == modseq:
         return
     if before:
@@ -45,17 +48,17 @@ def touch(
 def vanish(
     txn: Transaction, prefix: bytes, mailbox: int, uid: int, before: int, modseq: int
 ) -> None:
-    """A UID left the mailbox; its last change there was under `before`."""
+    """Record that a UID, last changed at `previous_modseq`, left a mailbox at `modseq`."""
     txn.delete(keys.touched(prefix, mailbox, before, uid))
     txn.put(keys.vanished(prefix, mailbox, modseq, uid), b"")
 
 
 def trim(txn: Transaction, prefix: bytes, mailbox: int, modseq: int) -> None:
-    """Forget which UIDs vanished up to a MODSEQ."""
+    """Delete a mailbox's records of vanished UIDs up to and including `modseq`."""
     txn.delete_range(keys.vanished(prefix, mailbox), keys.vanished(prefix, mailbox, modseq + 1))
 
 
 def forget(txn: Transaction, prefix: bytes, mailbox: int) -> None:
-    """The mailbox is gone."""
+    """Delete all change rows of a deleted mailbox."""
     for family in (keys.touched, keys.vanished):
         txn.delete_range(family(prefix, mailbox), family(prefix, mailbox + 1))

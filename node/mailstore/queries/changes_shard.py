@@ -1,8 +1,8 @@
-"""Changes of a shard since a time of its clock, for indexers (WatchShard).
+"""Lists the changes of a shard since a given time, for external indexers (WatchShard).
 
-Every change record has the shard's clock of its command, which never falls and is the same on all
-replicas. So a time is a cursor that any replica understands: each account's records are read
-backwards until they are older.
+Every change record has the value of the shard's clock at its command. That clock never goes back
+and is the same on all replicas, so a time is a cursor that is valid on any replica. The records of
+each account are searched backwards for the first record at or after that time.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.queries.changes import state_too_old
 
-ROWS_MAX = 200  # change records of one account that are read in one go
+ROWS_MAX = 200  # The maximum number of change records that one call reads from an account.
 
 
 @dataclass(frozen=True, slots=True)
 class AccountChange:
-    """One change, with the account's state with it."""
+    """The change of one object, with the state of its account after that change."""
 
     change: record_pb2.ObjectChange
     state: command_pb2.AccountState
@@ -35,19 +35,23 @@ def clock_ms(view: View) -> int:
 
 
 def check_time(view: View, since_ms: int) -> None:
-    """Raises STATE_TOO_OLD for a time from which changes may be trimmed already.
+    """Raise STATE_TOO_OLD if the changes since `since_ms` may already have been trimmed.
 
-    0 is the clock of a shard without a command yet, and has no age: changes_since() decides.
+    Zero is the clock of a shard that has not applied a command yet, so it is always accepted here;
+    list_changes_since() checks it per account.
     """
     if 0 < since_ms < clock_ms(view) - rules.CHANGES_KEPT_MS:
-        raise state_too_old("changes of that time are no longer held")
+        raise state_too_old("changes since this time are no longer retained; resynchronize in full")
 
 
 def changes_since(
     view: View, account_id: str, since_ms: int, after_modseq: int
 ) -> tuple[list[AccountChange], int]:
-    """Changes of an account at or after a time, oldest first, behind a MODSEQ (0: any); and the
-    MODSEQ to go on behind, 0 when these were all. Its deletion comes first. Raises STATE_TOO_OLD.
+    """Return a page of an account's changes at or after `since_ms`, oldest first.
+
+    A nonzero `after_modseq` continues a previous page. The second result is the `after_modseq` for
+    the next page, or 0 after the last page. The deletion of an earlier account with this id is
+    listed first. Raises STATE_TOO_OLD if the history was trimmed.
     """
     prefix = prefix_of(account_id)
     found = [] if after_modseq else list(_deleted(view, prefix, since_ms))
@@ -76,10 +80,12 @@ def changes_since(
 def _first_since(
     view: View, prefix: bytes, account: record_pb2.AccountRecord, since_ms: int
 ) -> int:
-    """The first MODSEQ whose change is not older than a time; times never fall. Most look for one
-    of the last, so steps back grow; then the last of them is halved.
+    """Return the account's first MODSEQ whose change happened at or after `since_ms`.
+
+    Change times never decrease, and most callers want recent changes, so this is an exponential
+    search backwards from the newest record, followed by a binary search.
     """
-    # After a jump of the MODSEQ there are still change records below trimmed_modseq.
+    # After a jump of the MODSEQ, change records can still exist below trimmed_modseq.
     high, step = account.modseq + 1, 1
     oldest, _ = next(view.scan(keys.change(prefix), keys.change(prefix, high)), (b"", b""))
     low = int(keys.U64.unpack(oldest[-8:])[0]) if oldest else high

@@ -1,9 +1,9 @@
-"""Hides messages of deleted mailboxes while these are still being cleared.
+"""Hides the messages of deleted mailboxes that are still being emptied.
 
-The mailbox is gone at once; its messages leave it a thousand at a time. Until then a message
-record may still name it: readers pass over such memberships, and over a message that has no other.
-Every read of a message record goes through message() or stored_message(), but those of a mailbox'
-own index, since a mailbox that is there is not being cleared.
+A deleted mailbox disappears immediately, but its messages are removed in batches of 1,000. Until
+then a message record can still refer to the mailbox. Readers ignore such memberships, and ignore a
+message that has no other membership. Every read of a message record must use
+decode_visible_message() or filter_stored_message().
 """
 
 from __future__ import annotations
@@ -15,13 +15,17 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 
-Cleared = frozenset[int]  # numbers of mailboxes that are being cleared
+Cleared = frozenset[int]  # The numbers of the deleted mailboxes that are still being emptied.
 _NONE: Cleared = frozenset()
-ROWS_MAX = 1_000  # of one part: about 10 ms
+# The number of rows that are counted at a time, to limit the time spent on the event loop.
+ROWS_MAX = 1_000
 
 
 def being_cleared(view: View, prefix: bytes, account: record_pb2.AccountRecord) -> Cleared:
-    """Of an account: nearly always none, which costs nothing."""
+    """Return the numbers of an account's deleted mailboxes that are still being emptied.
+
+    The set is almost always empty, and then nothing is read from storage.
+    """
     if not account.doomed_mailboxes:
         return _NONE
     start = keys.doomed_mailbox(prefix)
@@ -30,7 +34,11 @@ def being_cleared(view: View, prefix: bytes, account: record_pb2.AccountRecord) 
 
 
 def stored_message(stored: bytes, cleared: Cleared) -> bytes | None:
-    """The same as `message`, not opened: nearly always the very bytes that are stored."""
+    """Return a serialized message record without its memberships in deleted mailboxes.
+
+    Returns None if no membership remains. If `cleared` is empty, the record is returned without
+    being decoded.
+    """
     if not cleared:
         return stored
     record = message(stored, cleared)
@@ -38,7 +46,10 @@ def stored_message(stored: bytes, cleared: Cleared) -> bytes | None:
 
 
 def message(stored: bytes, cleared: Cleared) -> record_pb2.MessageRecord | None:
-    """A stored message as readers see it; None when it is in no mailbox that is there."""
+    """Decode a message record and remove its memberships in deleted mailboxes.
+
+    Returns None if no membership remains.
+    """
     record = record_pb2.MessageRecord.FromString(stored)
     if cleared:
         kept = [each for each in record.memberships if each.mailbox not in cleared]
@@ -49,12 +60,14 @@ def message(stored: bytes, cleared: Cleared) -> record_pb2.MessageRecord | None:
     return record
 
 
-# ---- how much they hold --------------------------------------------------------------------------
+# ---- Counting the messages of deleted mailboxes --------------------------------------------------
 
 
 class Part(NamedTuple):
-    """Messages of a deleted mailbox, first to last UID, that no other mailbox holds. One of several
-    deleted mailboxes counts in the highest, which is cleared last.
+    """The count and size of the messages in a UID range of a deleted mailbox.
+
+    Messages that are also in an existing mailbox are excluded. A message that is in several deleted
+    mailboxes counts in the one with the highest number, which is emptied last.
     """
 
     first: int
@@ -64,8 +77,10 @@ class Part(NamedTuple):
 
 
 def count_on(view: View, prefix: bytes, cleared: Cleared, mailbox: int, parts: list[Part]) -> bool:
-    """Counts the next part, highest UIDs first, and anew what is left of one that is half cleared;
-    whether the parts are the whole mailbox now.
+    """Count the next UID range of a deleted mailbox, and return whether counting is complete.
+
+    Ranges are appended to `parts`, highest UIDs first. A range that has been partly removed since
+    it was counted is counted again.
     """
     whole = keys.uid_mailbox(prefix, mailbox)
     lowest, _ = next(view.scan(whole, keys.after(whole)), (b"", b""))
@@ -90,7 +105,7 @@ def _count(view: View, prefix: bytes, cleared: Cleared, mailbox: int, below: int
     rows = list(islice(view.scan(whole, end, reverse=True), ROWS_MAX))
     messages = size_bytes = 0
     for stored in view.get_many(keys.messages_named(prefix, [message for _, message in rows])):
-        assert stored is not None, "an index row names a message that is not there"
+        assert stored is not None, "an index row refers to a missing message"
         record = record_pb2.MessageRecord.FromString(stored)
         held_by = {each.mailbox for each in record.memberships}
         if held_by <= cleared and max(held_by) == mailbox:

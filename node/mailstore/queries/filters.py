@@ -1,12 +1,12 @@
-"""Filters of messages, compiled once (RFC 8621 section 4.4.1; RFC 9051 section 6.4.4). Pure.
+"""Compiles search filters into predicates (RFC 8621 section 4.4.1; RFC 9051 section 6.4.4).
 
-What does not follow from a message's own record, its Derived, its text or the keywords of its
-thread is FILTER_UNSUPPORTED.
+A condition can use a message's record, its parsed metadata (Derived), its text and the keywords of
+its thread. Any other condition raises FILTER_UNSUPPORTED.
 
-Header text comes from Derived. For what is not in there, or was cut away to keep its limits, the
-message's bytes have to be read. The caller does that, and only where it matters: without a text a
-test answers None when the text decides (three-valued logic). So it is with the keywords of a
-thread.
+Header text comes from Derived. For a field that Derived lacks or has truncated, the message itself
+must be read. This module does no I/O, so predicates use three-valued logic: a predicate returns
+None if its result depends on text or thread keywords that have not been read. The caller then reads
+them and evaluates the predicate again.
 """
 
 from __future__ import annotations
@@ -36,15 +36,17 @@ _TEXT_FIELDS = {
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """What a message's bytes say, decoded and folded."""
+    """The searchable text of a message, decoded and case-folded."""
 
-    fields: Sequence[tuple[str, str]]  # of the header: the name in lower case, and the value
+    fields: Sequence[tuple[str, str]]  # The header fields, as pairs of lower-case name and value.
     body: str
 
 
 class Candidate:
-    """A message that may match. Derived is read when a condition asks for it, and each header field
-    is folded once, however many conditions there are.
+    """A message that is being tested against a filter.
+
+    Its parsed metadata is decoded on first use, and each header field is case-folded only once,
+    however many conditions use it.
     """
 
     __slots__ = ("_derived", "_folded", "record", "text")
@@ -55,14 +57,14 @@ class Candidate:
         self._folded: dict[str, str | None] = {}
 
     def folded(self, name: str) -> str | None:
-        """All values of a header field that Derived has, for comparisons; None: it has none."""
+        """Return the case-folded values of a header field, or None if the metadata lacks it."""
         if name not in self._folded:
             self._folded[name] = folded_field(self.derived, name)
         return self._folded[name]
 
     @property
     def derived(self) -> message_pb2.Derived:
-        if self._derived is None:  # cached_property takes a lock, for each message of a search
+        if self._derived is None:  # cached_property would take a lock for each message of a search.
             self._derived = message_pb2.Derived.FromString(self.record.derived)
         return self._derived
 
@@ -72,11 +74,14 @@ class Candidate:
         return envelope.sent_time_ms if envelope.HasField("sent_time_ms") else None
 
 
-# None: the message's text or its thread decides, and was not read.
+# A predicate returns None if the result depends on message text or thread keywords that have not
+# been read.
 Test = Callable[[Candidate], bool | None]
-# Of a thread: keywords that all of its messages have, and that some have; None: to be read first.
+# Returns the keywords that all messages of a thread have and those that at least one has, or None
+# if the thread has not been read yet.
 KeywordsOf = Callable[[int], tuple[frozenset[str], frozenset[str]] | None]
-CheckUidValidity = Callable[[int, int], None]  # mailbox number, UIDVALIDITY; raises Refused
+# Takes a mailbox number and a UIDVALIDITY, and raises MailstoreError on a mismatch.
+CheckUidValidity = Callable[[int, int], None]
 
 
 def unsupported(what: str) -> Refused:
@@ -84,9 +89,11 @@ def unsupported(what: str) -> Refused:
 
 
 class Compiler:
-    """Turns a condition tree into one function. `mailbox`: the one that is searched, 0: all.
+    """Compiles a tree of search conditions into a single predicate.
 
-    own_record: refuse what needs more than the record (ListMessages).
+    `mailbox` is the number of the mailbox that is searched, or 0 for all mailboxes. With
+    `record_only`, as used by ListMessages, conditions that need more than the message record are
+    rejected.
     """
 
     def __init__(
@@ -102,19 +109,25 @@ class Compiler:
         self._nodes = 0
 
     def compile(self, asked: search_pb2.MessageFilter) -> Test:
-        """Raises BAD_FIELD, FILTER_UNSUPPORTED, UID_VALIDITY_MISMATCH, MAILBOX_NOT_FOUND."""
+        """Compile a filter into a predicate on messages.
+
+        Raises BAD_FIELD, FILTER_UNSUPPORTED, UID_VALIDITY_MISMATCH or MAILBOX_NOT_FOUND.
+        """
         if asked.ByteSize() > FILTER_MAX_BYTES:
-            raise bad_field(f"filter: at most {FILTER_MAX_BYTES} bytes")
+            raise bad_field(f"filter: must be at most {FILTER_MAX_BYTES} bytes long")
         return self._node(asked, 1)
 
     def _node(self, asked: search_pb2.MessageFilter, level: int) -> Test:
         self._nodes += 1
         if level > LEVELS_MAX or self._nodes > NODES_MAX:
-            raise bad_field(f"filter: at most {LEVELS_MAX} levels and {NODES_MAX} conditions")
+            raise bad_field(
+                f"filter: must have at most {LEVELS_MAX} levels of nesting and {NODES_MAX} "
+                "conditions"
+            )
         kind = asked.WhichOneof("condition")
         match kind:
             case None:
-                raise bad_field("filter: exactly one condition")
+                raise bad_field("filter: exactly one condition must be set")
             case "all_of":
                 return _first(False, self._several(asked.all_of, level))
             case "any_of":
@@ -124,7 +137,7 @@ class Compiler:
                 return lambda each: None if (found := test(each)) is None else not found
             case "header" | "text" | "sent" | "has_attachment":
                 if self._own_record:
-                    raise unsupported(f"{kind} in a listing (search instead)")
+                    raise unsupported(f"{kind} in a listing (use search instead)")
                 return self._derived(kind, asked)
             case "in_mailbox_id" | "in_other_than" | "deleted" | "saved" | "uid_set":
                 return self._membership(kind, asked)
@@ -134,17 +147,17 @@ class Compiler:
                 | "none_in_thread_have_keyword"
             ):
                 if self._own_record:
-                    raise unsupported(f"{kind} in a listing (search instead)")
+                    raise unsupported(f"{kind} in a listing (use search instead)")
                 return self._thread(kind, getattr(asked, kind).lower())
             case _:
                 return _record(kind, asked)
 
     def _several(self, asked: search_pb2.FilterList, level: int) -> list[Test]:
         if not asked.filters:
-            raise bad_field("filter: a list of conditions holds at least one")
+            raise bad_field("filter: a list of conditions must not be empty")
         return [self._node(each, level + 1) for each in asked.filters]
 
-    # ---- conditions on memberships
+    # ---- Conditions on mailbox memberships -------------------------------------------------------
 
     def _membership(self, kind: str, asked: search_pb2.MessageFilter) -> Test:
         match kind:
@@ -164,7 +177,7 @@ class Compiler:
                 return self._uids(asked)
 
     def _members(self, each: Candidate) -> Sequence[record_pb2.MembershipRecord]:
-        """Those of the searched mailbox, or all."""
+        """Return a message's membership in the searched mailbox, or all if none is specified."""
         if not self._mailbox:
             return each.record.memberships
         return [m for m in each.record.memberships if m.mailbox == self._mailbox]
@@ -173,7 +186,7 @@ class Compiler:
         numbers = list(asked.uid_set.ranges)
         mailbox = _mailbox_number(asked.uid_set.mailbox_id)
         if len(numbers) % 2 or sorted(numbers) != numbers:
-            raise bad_field("filter: uid_set.ranges are ascending pairs")
+            raise bad_field("filter: uid_set.ranges must be pairs of UIDs in ascending order")
         self._check(mailbox, asked.uid_set.uid_validity)
         firsts, lasts = numbers[::2], numbers[1::2]
 
@@ -186,7 +199,7 @@ class Compiler:
 
         return test
 
-    # ---- conditions on the whole thread, this message included
+    # ---- Conditions on all messages of the thread, including the candidate -----------------------
 
     def _thread(self, kind: str, wanted: str) -> Test:
         keywords_of = self._keywords_of
@@ -201,7 +214,7 @@ class Compiler:
 
         return test
 
-    # ---- conditions on Derived
+    # ---- Conditions on parsed metadata and text --------------------------------------------------
 
     def _derived(self, kind: str, asked: search_pb2.MessageFilter) -> Test:
         match kind:
@@ -240,11 +253,14 @@ class Compiler:
                 fields = _TEXT_FIELDS.values()  # tidy: a plain dict
                 return _first(True, [*(_derived_header(each, value) for each in fields), in_body])
             case _:
-                raise bad_field("filter: text.field is none")
+                raise bad_field("filter: text.field has an unknown value")
 
 
 def _first(decides: bool, tests: Sequence[Test]) -> Test:
-    """Any of them (True decides), or all of them (False does); None where that is not known yet."""
+    """Combine predicates with OR if `decisive` is True, or with AND if it is False.
+
+    The combined predicate returns None if its result depends on a predicate that returned None.
+    """
 
     def test(each: Candidate) -> bool | None:
         known = True
@@ -269,7 +285,10 @@ def _text_header(name: str, contains: Callable[[str], bool]) -> Test:
 
 
 def _derived_header(name: str, value: str) -> Test:
-    """In what Derived has of a field; where it was cut, in all of it."""
+    """Return a predicate that searches a header field in a message's parsed metadata.
+
+    If the metadata was truncated, the predicate falls back to the full header of the message.
+    """
     contains = containing(value, name)
     in_text = _text_header(name, lambda found: contains(found.replace('"', "")))
 
@@ -313,7 +332,7 @@ def _record(kind: str, asked: search_pb2.MessageFilter) -> Test:
 
 
 def _number(parse: Callable[[str], int], text: str) -> int:
-    """-1, that nothing has, for an id that this store never gives."""
+    """Parse an object id into its number, or return -1, which matches nothing, if it is invalid."""
     try:
         return parse(text)
     except ValueError:
@@ -328,6 +347,6 @@ def _mailbox_number(text: str) -> int:
 
 
 def _bounds(asked: search_pb2.TimeRange) -> tuple[int, float]:
-    """Half-open; absent: no bound."""
+    """Return the half-open bounds of a time range. An absent bound is unlimited."""
     begin = asked.from_ms if asked.HasField("from_ms") else -(1 << 63)
     return begin, asked.below_ms if asked.HasField("below_ms") else float("inf")

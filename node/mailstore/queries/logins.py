@@ -1,4 +1,4 @@
-"""Passwords and aliases as they are stored."""
+"""Queries of the stored passwords and aliases."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _FIRST, _END = keys.ALIASES
 
 
 def passwords(view: View, account_id: str) -> list[tuple[str, record_pb2.PasswordRecord]]:
-    """By name; none of an account that is not there, or is being removed."""
+    """Return an account's passwords sorted by name, or an empty list if it does not exist."""
     prefix = prefix_of(account_id)
     if view.get(keys.account_record(prefix)) is None:
         return []
@@ -38,7 +38,10 @@ def alias(view: View, name: str) -> record_pb2.AliasRecord:
 def aliases(
     view: View, after: bytes, count: int | None = None
 ) -> Iterator[tuple[bytes, str, record_pb2.AliasRecord]]:
-    """Of the shard, behind the key `after` (empty: from the first), with their keys and names."""
+    """Yield the key, name and record of each alias in the shard whose key follows `after`.
+
+    An empty `after` starts at the first alias.
+    """
     for key, value in islice(view.scan(_behind(after), _END), count):
         yield key, keys.alias_name(key), record_pb2.AliasRecord.FromString(value)
 

@@ -1,8 +1,8 @@
-"""Reads of one account, or of a shard's accounts: pure functions of a View.
+"""Queries of accounts, mailboxes, messages and bodies, as pure functions of a View.
 
-Each raises Refused with the public reason. What can be long comes in pages of a bounded number of
-rows, at the same cost anywhere in the mailbox; a cursor stays valid while mail arrives and goes,
-since it names the last row of the page and not a count.
+Errors are raised as MailstoreError with a public error reason. Long results are returned in pages
+of a bounded number of rows, and a page costs the same anywhere in a mailbox. A cursor identifies
+the last row of a page instead of an offset, so it stays valid while messages are added and removed.
 """
 
 from __future__ import annotations
@@ -22,16 +22,17 @@ from mailraft.node.mailstore.errors import Refused, bad_field, mailbox_not_found
 from mailraft.node.mailstore.queries import deleted_mailboxes
 from mailraft.v1 import error_pb2
 
-ROWS_MAX = 1_000  # of one page of records
-KEYWORDS_TOLD_MAX = 1_000  # of one mailbox
-UIDS_MAX = 4_000  # rows that one call for UIDs walks: about 20 ms of a node's time
+ROWS_MAX = 1_000  # The maximum number of records in one page.
+KEYWORDS_TOLD_MAX = 1_000  # The maximum number of keywords that are reported for one mailbox.
+# The maximum number of rows that one UID listing scans, to limit the time spent on the event loop.
+UIDS_MAX = 4_000
 
-# The record of the account, where the caller has read it from the same view already.
+# The account's record, if the caller has already read it from the same view.
 Known = record_pb2.AccountRecord | None
 
 
 class Order(enum.IntEnum):
-    """How a mailbox is paged. Stored in page tokens: numbers are never reused."""
+    """The sort order of a mailbox listing. Page tokens contain these values, so never reuse one."""
 
     UID_ASCENDING = 1
     UID_DESCENDING = 2
@@ -41,19 +42,19 @@ class Order(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class PageCursor:
-    """Where a page of a mailbox ended: what an opaque page token stands for."""
+    """The position at which a page of a mailbox listing ended; the content of a page token."""
 
     mailbox: int
     uid_validity: int
     order: Order
     last_uid: int
-    last_received_ms: int = 0  # of the received orders only
+    last_received_ms: int = 0  # Used only when sorting by received time.
 
 
 @dataclass(frozen=True, slots=True)
 class MessagePage:
-    stored: tuple[bytes, ...]  # the records of the messages
-    uids: tuple[int, ...]  # of each message in the mailbox that was asked for
+    stored: tuple[bytes, ...]  # The serialized message records.
+    uids: tuple[int, ...]  # The UID of each message in the listed mailbox.
     following: PageCursor | None
 
     @property
@@ -61,11 +62,12 @@ class MessagePage:
         return tuple(map(record_pb2.MessageRecord.FromString, self.stored))
 
 
-@dataclass(slots=True)  # frozen it would take four times as long to make, for every get
+# Not frozen, because a frozen dataclass is slower to create and every read creates one.
+@dataclass(slots=True)
 class BodyRow:
-    """Where a body lies and what it must be.
+    """The position of a stored body in the log, with its expected size and hash.
 
-    parts: of a blob that lies in several bodies, where they lie, in order; their hash is not known.
+    For a blob that consists of several bodies, `parts` lists them in order, without hashes.
     """
 
     index: int
@@ -76,7 +78,7 @@ class BodyRow:
     parts: tuple[BodyRow, ...] = ()
 
 
-# ---- accounts ----------------------------------------------------------------------------------
+# ---- Accounts ------------------------------------------------------------------------------------
 
 
 def account(view: View, account_id: str) -> record_pb2.AccountRecord:
@@ -91,8 +93,10 @@ def account_state(view: View, account_id: str) -> command_pb2.AccountState:
 
 
 def names(view: View, after: str) -> Iterator[tuple[str, bytes]]:
-    """Accounts that there are or were, with their prefixes, behind `after` (empty: from the first).
-    One seek an account, however much mail lies between. The order means nothing.
+    """Yield the id and key prefix of each existing or deleted account that follows `after`.
+
+    An empty `after` starts at the first account. Each account costs one seek, however many messages
+    it has. The order is stable but not alphabetical.
     """
     start = keys.after(prefix_of(after)) if after else b""
     while key := next(view.scan(start, keys.SHARD_ROWS), (b"", b""))[0]:
@@ -105,7 +109,10 @@ def names(view: View, after: str) -> Iterator[tuple[str, bytes]]:
 def accounts(
     view: View, after: str, count: int
 ) -> tuple[list[tuple[str, record_pb2.AccountRecord]], str]:
-    """Accounts of the shard behind `after`, and where to go on (empty: the end)."""
+    """Return a page of the shard's accounts that follow `after`, and the next `after`.
+
+    The second result is empty after the last page.
+    """
     found: list[tuple[str, record_pb2.AccountRecord]] = []
     for name, prefix in names(view, after):
         if len(found) >= _bounded(count):
@@ -116,7 +123,7 @@ def accounts(
     return found, ""
 
 
-# ---- mailboxes ---------------------------------------------------------------------------------
+# ---- Mailboxes -----------------------------------------------------------------------------------
 
 
 def mailbox(view: View, account_id: str, number: int) -> record_pb2.MailboxRecord:
@@ -144,7 +151,10 @@ def mailbox_by_path(view: View, account_id: str, names: Iterable[str]) -> record
 def mailboxes(
     view: View, account_id: str, after: int, count: int
 ) -> tuple[list[record_pb2.MailboxRecord], int]:
-    """Mailboxes by number behind `after` (0: from the first), and where to go on (0: the end)."""
+    """Return a page of an account's mailboxes numbered above `after`, and the next `after`.
+
+    Pass 0 for the first page. The second result is 0 after the last page.
+    """
     prefix = _existing(view, account_id)
     rows = view.scan(
         keys.mailbox_record(prefix, after + 1), keys.mailbox_record(prefix, rules.UINT32_MAX)
@@ -157,7 +167,7 @@ def mailboxes(
     return found, 0
 
 
-# ---- messages ----------------------------------------------------------------------------------
+# ---- Messages ------------------------------------------------------------------------------------
 
 
 def message(
@@ -174,10 +184,10 @@ def message(
 def messages(
     view: View, account_id: str, numbers: Sequence[int]
 ) -> tuple[list[record_pb2.MessageRecord], list[int]]:
-    """The messages that exist, in the order asked, and the numbers that name none."""
+    """Return the requested messages that exist, in order, and the numbers of the missing ones."""
     prefix, cleared = readable(view, account_id)
     if len(numbers) > ROWS_MAX:
-        raise bad_field(f"ids: at most {ROWS_MAX}")
+        raise bad_field(f"ids: must contain at most {ROWS_MAX} ids")
     found, missing = [], []
     stored = view.get_many([keys.message_record(prefix, number) for number in numbers])
     for number, each in zip(numbers, stored, strict=True):
@@ -190,7 +200,7 @@ def messages(
 
 
 def any_being_cleared(view: View, account_id: str, messages: Sequence[int]) -> bool:
-    """Whether a deleted mailbox that is still being cleared has one of these messages."""
+    """Return whether any of the messages is only in deleted mailboxes that await emptying."""
     prefix, cleared = readable(view, account_id)
     found = view.get_many([keys.message_record(prefix, each) for each in messages])
     return any(stored and deleted_mailboxes.message(stored, cleared) is None for stored in found)
@@ -204,10 +214,11 @@ def messages_by_uid(
     ranges: Iterable[tuple[int, int]],
     count: int,
 ) -> tuple[list[tuple[int, record_pb2.MessageRecord]], int]:
-    """(UID, message) for UIDs in inclusive ascending ranges; UIDs that name nothing are passed over
-    (RFC 9051 section 6.4.9). Stops after `count`: the UID to go on from, or 0.
+    """Return up to `count` (UID, message) pairs for ascending, inclusive UID ranges.
 
-    Raises UID_VALIDITY_MISMATCH when the mailbox has another UIDVALIDITY now.
+    The second result is the UID at which to continue, or 0 if the ranges are exhausted. Missing
+    UIDs are ignored (RFC 9051 section 6.4.9). Raises UID_VALIDITY_MISMATCH if the UIDVALIDITY of
+    the mailbox has changed.
     """
     prefix, cleared = readable(view, account_id)
     check_uid_validity(_mailbox(view, prefix, number), uid_validity)
@@ -226,15 +237,18 @@ def page(
     count: int,
     cursor: PageCursor | None = None,
 ) -> MessagePage:
-    """The messages of a mailbox behind the cursor, in the order asked.
+    """Return the page of a mailbox's messages that follows `cursor` in the given order.
 
-    Raises BAD_PAGE_TOKEN for a cursor of another listing, UID_VALIDITY_MISMATCH for one of an
-    earlier life of the mailbox.
+    Raises BAD_PAGE_TOKEN if the cursor belongs to a different listing, and UID_VALIDITY_MISMATCH if
+    the UIDVALIDITY of the mailbox has changed since the cursor was issued.
     """
     prefix, cleared = readable(view, account_id)
     if cursor is not None:
         if (cursor.mailbox, cursor.order) != (record.mailbox, order):
-            raise Refused(error_pb2.ERROR_REASON_BAD_PAGE_TOKEN, "the token is of another listing")
+            raise Refused(
+                error_pb2.ERROR_REASON_BAD_PAGE_TOKEN,
+                "the page token belongs to a different listing",
+            )
         check_uid_validity(record, cursor.uid_validity)
     rows = _rows_behind(view, prefix, record.mailbox, order, cursor)
     taken = list(islice(rows, _bounded(count)))
@@ -250,9 +264,10 @@ def page(
 def uid_ranges(
     view: View, account_id: str, number: int, after: int = 0, rows: int = UIDS_MAX
 ) -> tuple[list[tuple[int, int]], int]:
-    """UIDs of a mailbox above `after` as inclusive ranges, and the UID to go on from (0: the end).
+    """Return a mailbox's UIDs above `after` as inclusive ranges, and the next `after`.
 
-    Walks at most `rows` rows, so that a caller can let others run between the steps.
+    The second result is 0 when all UIDs have been listed. At most `rows` rows are scanned, so the
+    caller can yield to the event loop between calls.
     """
     prefix = _existing(view, account_id)
     _mailbox(view, prefix, number)
@@ -273,23 +288,26 @@ def check_uid_validity(record: record_pb2.MailboxRecord, uid_validity: int) -> N
     if record.uid_validity != uid_validity:
         raise Refused(
             error_pb2.ERROR_REASON_UID_VALIDITY_MISMATCH,
-            "the mailbox has another UIDVALIDITY",
+            "the UIDVALIDITY of the mailbox has changed",
             {"mailbox": record.mailbox, "uid_validity": record.uid_validity},
         )
 
 
 def keywords_in_use(view: View, account_id: str, number: int) -> list[str]:
-    """Keywords that messages of a mailbox have, sorted, at most 1,000 (RFC 9051 section 7.3.5)."""
+    """Return up to 1,000 sorted keywords that are in use in a mailbox (RFC 9051 section 7.3.5)."""
     start = keys.keyword(prefix_of(account_id), number)
     rows = view.scan(start, keys.after(start))
     return [key[len(start) :].decode() for key, _ in islice(rows, KEYWORDS_TOLD_MAX)]
 
 
-# ---- bodies ------------------------------------------------------------------------------------
+# ---- Bodies --------------------------------------------------------------------------------------
 
 
 def body(view: View, account_id: str, index: int, ordinal: int) -> BodyRow:
-    """A body, if this account may read it; BLOB_NOT_FOUND for another's as for none at all."""
+    """Return the position, size and hash of a body that the account has access to.
+
+    Raises BLOB_NOT_FOUND both for a missing body and for the body of another account.
+    """
     prefix = _existing(view, account_id)
     stored = view.get(keys.blob(index, ordinal))
     if stored is None or view.get(keys.blob_access(prefix, index, ordinal)) is None:
@@ -302,28 +320,31 @@ def body_of_message(view: View, account_id: str, number: int, known: Known = Non
     record = message(view, account_id, number, known)
     position = record.body
     index, ordinal = position.index, position.ordinal
-    if record.size_bytes > rules.UPLOAD_PART_MIN_BYTES:  # else it has no parts
+    if record.size_bytes > rules.UPLOAD_PART_MIN_BYTES:  # A smaller body cannot have several parts.
         stored = view.get(keys.blob(index, ordinal))
-        assert stored is not None, f"body {index}/{ordinal} is not counted"
+        assert stored is not None, f"body {index}/{ordinal} has no blob record"
         return _body_row(index, ordinal, record_pb2.BlobRecord.FromString(stored))
     return BodyRow(index, ordinal, record.size_bytes, record.stored_bytes, record.sha256)
 
 
 def upload(view: View, account_id: str, request_id: bytes) -> tuple[BodyRow, ...]:
-    """The parts of an upload that are there, in order; none if there is no such upload."""
+    """Return the parts of an upload received so far, in order, or none for an unknown upload."""
     stored = view.get(keys.upload(prefix_of(account_id), request_id))
     if stored is None:
         return ()
     return _parts(record_pb2.UploadRecord.FromString(stored).parts)
 
 
-# ---- within -------------------------------------------------------------------------------------
+# ---- Helpers -------------------------------------------------------------------------------------
 
 
 def readable(
     view: View, account_id: str, known: Known = None
 ) -> tuple[bytes, deleted_mailboxes.Cleared]:
-    """What reads of messages need: the account's prefix, and mailboxes that are being cleared."""
+    """Return an account's key prefix and its deleted mailboxes that are still being emptied.
+
+    Every read of messages needs both.
+    """
     prefix = prefix_of(account_id)
     return prefix, deleted_mailboxes.being_cleared(view, prefix, known or account(view, account_id))
 
@@ -357,7 +378,7 @@ def _mailbox(view: View, prefix: bytes, number: int) -> record_pb2.MailboxRecord
 def pointed_at(
     view: View, prefix: bytes, targets: Sequence[bytes], cleared: deleted_mailboxes.Cleared
 ) -> list[record_pb2.MessageRecord]:
-    """The messages that index rows name by their values, in one look-up."""
+    """Return the messages that the values of index rows refer to, using one batched read."""
     found = _stored_at(view, prefix, targets, cleared)
     return list(map(record_pb2.MessageRecord.FromString, found))
 
@@ -368,18 +389,18 @@ def _stored_at(
     found = view.get_many(keys.messages_named(prefix, targets))
     if cleared:
         found = [each and deleted_mailboxes.stored_message(each, cleared) for each in found]
-    assert all(found), "an index row names a message that is not there"
+    assert all(found), "an index row refers to a missing message"
     return cast("list[bytes]", found)
 
 
 def uid_rows(
     view: View, prefix: bytes, number: int, first: int, last: int
 ) -> Iterator[tuple[int, bytes]]:
-    """UIDs of a mailbox from first to last, each with the number of its message as it is stored."""
+    """Yield each UID of a mailbox from `first` to `last` with its encoded message number."""
     if first > last or first > rules.UINT32_MAX:
         return
     start = keys.uid(prefix, number, first)
-    if first == last:  # what most front ends send: no scan
+    if first == last:  # Most requests name a single UID, which needs no scan.
         stored = view.get(start)
         if stored is not None:
             yield first, stored
@@ -392,7 +413,7 @@ def uid_rows(
 def _rows_behind(
     view: View, prefix: bytes, number: int, order: Order, cursor: PageCursor | None
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Index rows of a mailbox from just behind the cursor, in the order asked."""
+    """Return an iterator over a mailbox's index rows that follow `cursor` in the given order."""
     by_uid = order in (Order.UID_ASCENDING, Order.UID_DESCENDING)
     whole = (keys.uid_mailbox if by_uid else keys.received_mailbox)(prefix, number)
     start, end = whole, keys.after(whole)

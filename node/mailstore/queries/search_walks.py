@@ -1,8 +1,9 @@
-"""The orders in which a search walks index rows, and the places at which pages end.
+"""The index scans that produce search candidates in order, and their cursors.
 
-A place must stay what it is while the message stays, whatever happens to it in between. In one
-mailbox a message has its received time and its UID. In all mailboxes it has its received time and
-its number: its UIDs come and go as it is moved and linked.
+The cursor of a message must not change while the message exists, whatever happens to it between
+pages. Within one mailbox, the cursor consists of the received time and the UID. Across all
+mailboxes, it consists of the received time and the message number, because UIDs change when a
+message is moved or copied.
 """
 
 from __future__ import annotations
@@ -19,53 +20,58 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import queries
 
-# No scan stays open while others are read.
+# Rows are read in chunks of this size so that no iterator stays open while other rows are read.
 ROWS_AT_ONCE = 64
-# Rows of one received time that a page sorts by the numbers of their messages: about 10 ms.
+# The maximum number of rows with the same received time that a page sorts by message number.
 TIED_MAX = 2_000
 
-_IN_MAILBOX = struct.Struct(">qII")  # received time (0 by UID), mailbox, UID
-_IN_ALL = struct.Struct(">Bq8s")  # 1, received time, message as index rows name it
+_IN_MAILBOX = struct.Struct(">qII")  # The received time (0 in UID order), the mailbox and the UID.
+_IN_ALL = struct.Struct(">Bq8s")  # The byte 1, the received time and the encoded message number.
 _TIME = itemgetter(0)
 
 _Key = tuple[int, ...]
-_Row = tuple[int, int, int, bytes]  # received time (0 by UID), mailbox, UID, message
+# The received time (0 in UID order), the mailbox, the UID and the message number.
+_Row = tuple[int, int, int, bytes]
 
 
 class Walk(Protocol):
-    """One order, one direction."""
+    """A scan of an account's messages in one sort order and direction."""
 
     def rows(self, view: View, prefix: bytes, place: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """What lies behind a place (empty: everything), as places and messages.
+        """Yield the cursor and the encoded number of each message that follows `cursor`.
 
-        Raises ValueError for a place of another walk.
+        An empty cursor starts at the first message. Raises ValueError if the cursor belongs to a
+        different kind of scan.
         """
 
     def shows(self, record: record_pb2.MessageRecord, place: bytes) -> bool:
-        """Whether the message is found at this place: each is at one at most."""
+        """Return whether the message belongs in the results at this cursor.
+
+        A scan can encounter a message several times, but lists it at no more than one cursor.
+        """
 
     def key(self, record: record_pb2.MessageRecord) -> _Key:
-        """Sorts messages as they are walked."""
+        """Return a key that sorts messages in the order of this scan."""
 
 
 def place_in_mailbox(mailbox: int, uid: int, received_ms: int) -> bytes:
-    """Behind a message of a mailbox; by UID without its time."""
+    """Return the cursor of a message in one mailbox. In UID order, `received_ms` must be 0."""
     return _IN_MAILBOX.pack(received_ms, mailbox, uid)
 
 
 def uid_and_time(place: bytes) -> tuple[int, int]:
-    """Of a place in a mailbox."""
+    """Return the UID and the received time that a cursor within one mailbox contains."""
     received_ms, _, uid = _IN_MAILBOX.unpack(place)
     return uid, received_ms
 
 
 def is_in_all(place: bytes) -> bool:
-    """Whether it is a place of InAll."""
+    """Return whether a cursor belongs to a scan of all mailboxes (AccountScan)."""
     return len(place) == _IN_ALL.size
 
 
 class InMailbox:
-    """One mailbox by UID, or by received time and UID."""
+    """A scan of one mailbox, ordered by UID or by received time and then UID."""
 
     def __init__(self, mailbox: int, *, by_uid: bool, descending: bool) -> None:
         self._mailbox, self._by_uid, self._descending = mailbox, by_uid, descending
@@ -102,21 +108,25 @@ class InMailbox:
         return _walk(view, mailbox, start, end, by_uid=self._by_uid, descending=self._descending)
 
     def _bound(self, mailbox: int, prefix: bytes, place: tuple[int, int, int]) -> bytes:
-        """The first key behind a place; descending: the one that ends what is behind."""
+        """Return the index key that bounds a scan which resumes after `cursor`.
+
+        The key is the inclusive start of an ascending scan or the exclusive end of a descending
+        scan.
+        """
         time_ms, last_mailbox, uid = place
         if self._by_uid:
             key = keys.uid(prefix, mailbox, uid)
         elif mailbox == last_mailbox:
             key = keys.received(prefix, mailbox, time_ms, uid)
         else:
-            # Rows of the same time in other mailboxes come before or behind as a whole.
+            # In another mailbox, the rows with the same time all precede or all follow the cursor.
             before = mailbox < last_mailbox
             return keys.received(prefix, mailbox, time_ms + 1 if before else time_ms, 0)
         return key if self._descending else key + b"\x00"
 
 
 class AmongUids(InMailbox):
-    """Some ranges of one mailbox by rising UID. They may overlap."""
+    """A scan of some UID ranges of one mailbox in ascending order. The ranges may overlap."""
 
     def __init__(self, mailbox: int, ranges: Sequence[tuple[int, int]]) -> None:
         super().__init__(mailbox, by_uid=True, descending=False)
@@ -135,8 +145,10 @@ class AmongUids(InMailbox):
 
 
 class InAllByMailbox(InMailbox):
-    """All mailboxes by received time, mailbox and UID, as nodes before 0.4.0 do it: a message shows
-    in its lowest mailbox. One that is moved between two pages may be found twice, or never.
+    """A scan of all mailboxes by received time, mailbox and UID, as nodes before 0.4.0 do it.
+
+    A message is listed in its lowest-numbered mailbox. A message that is moved between two pages
+    can be returned twice or missed.
     """
 
     def __init__(self, account_id: str, *, descending: bool) -> None:
@@ -160,14 +172,14 @@ class InAllByMailbox(InMailbox):
 
 
 class InAll:
-    """All mailboxes by received time and message number."""
+    """A scan of all mailboxes of an account, ordered by received time and message number."""
 
     def __init__(self, account_id: str, *, descending: bool) -> None:
         self._account_id, self._descending = account_id, descending
 
     def rows(self, view: View, prefix: bytes, place: bytes) -> Iterator[tuple[bytes, bytes]]:
         if place and not is_in_all(place):
-            raise ValueError("not a place of this search")
+            raise ValueError("the cursor does not belong to this search")
         _, from_ms, last = _IN_ALL.unpack(place) if place else (1, None, b"")
         while True:
             for time_ms, tied in groupby(self._by_time(view, prefix, from_ms, last), _TIME):
@@ -181,14 +193,19 @@ class InAll:
                     else self._behind(messages, last)
                 ):
                     yield _IN_ALL.pack(1, time_ms, message), message
-                if too_many:  # on behind them: their other rows are not looked at
+                # Restart after this received time, so that its remaining index rows are skipped.
+                if too_many:
                     from_ms, last = time_ms, b""
                     break
             else:
                 return
 
     def shows(self, record: record_pb2.MessageRecord, place: bytes) -> bool:
-        """Among very many of one time all messages of the account come by."""
+        """Return whether the message has the received time of the cursor.
+
+        When very many messages share a received time, the scan visits every message of the account,
+        and this check discards the others.
+        """
         return bool(record.internal_time_ms == _IN_ALL.unpack(place)[1])
 
     def key(self, record: record_pb2.MessageRecord) -> _Key:
@@ -196,7 +213,7 @@ class InAll:
         return (-time_ms, -number) if self._descending else (time_ms, number)
 
     def _behind(self, messages: list[bytes], last: bytes) -> list[bytes]:
-        if len(messages) == 1 and not last:  # nearly always
+        if len(messages) == 1 and not last:  # This is by far the most common case.
             return messages
         found = sorted(set(messages), reverse=self._descending)
         if not last:
@@ -206,7 +223,10 @@ class InAll:
     def _by_time(
         self, view: View, prefix: bytes, from_ms: int | None, last: bytes
     ) -> Iterator[_Row]:
-        """Rows behind a time; with `last` those of that time too."""
+        """Return the index rows of all mailboxes after `from_ms`, merged by received time.
+
+        If `last` is not empty, the rows at exactly `from_ms` are included.
+        """
         each = []
         for found in filled(view, self._account_id):
             mailbox = found.mailbox
@@ -221,7 +241,7 @@ class InAll:
         return merge(*each, key=_TIME, reverse=self._descending)
 
     def _by_number(self, view: View, prefix: bytes, last: bytes) -> Iterator[bytes]:
-        """All messages of the account behind one."""
+        """Yield the encoded numbers of all the account's messages that follow the number `last`."""
         whole = keys.message_record(prefix)[:-8]
         start, end = whole, keys.after(whole)
         if last:
@@ -235,12 +255,12 @@ class InAll:
 
 def _opened(place: bytes) -> tuple[int, int, int] | None:
     if place and len(place) != _IN_MAILBOX.size:
-        raise ValueError("not a place of this search")
+        raise ValueError("the cursor does not belong to this search")
     return _IN_MAILBOX.unpack(place) if place else None
 
 
 def filled(view: View, account_id: str) -> Iterator[record_pb2.MailboxRecord]:
-    """The mailboxes that hold messages."""
+    """Yield the mailboxes of an account that contain at least one message."""
     after = 0
     while True:
         page, after = queries.mailboxes(view, account_id, after, queries.ROWS_MAX)
@@ -252,7 +272,7 @@ def filled(view: View, account_id: str) -> Iterator[record_pb2.MailboxRecord]:
 def _walk(
     view: View, mailbox: int, start: bytes, end: bytes, *, by_uid: bool, descending: bool
 ) -> Iterator[_Row]:
-    """Index rows of one mailbox with start <= key < end."""
+    """Yield the decoded index rows of one mailbox whose keys satisfy start <= key < end."""
     while True:
         last = b""
         rows = view.scan(start, end, reverse=descending)

@@ -1,4 +1,4 @@
-"""Reads of threads (RFC 8621 section 3)."""
+"""Queries of message threads (RFC 8621 section 3)."""
 
 from __future__ import annotations
 
@@ -12,14 +12,18 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries
 from mailraft.node.mailstore.queries.filters import Candidate, Test, unsupported
 
-MESSAGES_MAX = 1_000  # of one thread: the newest
-# Of all threads that one search page asks for, each read once: about 200 ms.
+MESSAGES_MAX = 1_000  # Only this many of the newest messages of a thread are returned.
+# The maximum number of thread members that one search page reads. Each thread counts once.
 READ_MAX = 10_000
-_ROWS_AT_ONCE = 64  # no scan stays open while others are read
+# Rows are read in chunks so that no iterator stays open while other rows are read.
+_ROWS_AT_ONCE = 64
 
 
 def members(view: View, account_id: str, thread: int) -> list[record_pb2.MessageRecord]:
-    """The newest messages of a thread by received time, oldest first; none: no such thread."""
+    """Return up to 1,000 of the newest messages of a thread, in order of received time.
+
+    The list is empty if the thread does not exist.
+    """
     prefix, cleared = queries.readable(view, account_id)
     found = list(islice(_newest(view, prefix, thread, cleared), MESSAGES_MAX))
     found.sort(key=lambda each: (each.internal_time_ms, each.message))
@@ -29,14 +33,14 @@ def members(view: View, account_id: str, thread: int) -> list[record_pb2.Message
 def _newest(
     view: View, prefix: bytes, thread: int, cleared: deleted_mailboxes.Cleared
 ) -> Iterator[record_pb2.MessageRecord]:
-    """Every message of a thread, the last one stored first."""
+    """Yield all messages of a thread, the most recently stored message first."""
     start = keys.thread_member(prefix, thread)
     end = keys.after(start[:-8])
     while chunk := [key for key, _ in islice(view.scan(start, end, reverse=True), _ROWS_AT_ONCE)]:
         for stored in view.get_many(
             [keys.message_record(prefix, keys.message_of(key)) for key in chunk]
         ):
-            assert stored is not None, f"thread {thread} names a message that is not there"
+            assert stored is not None, f"thread {thread} refers to a missing message"
             record = deleted_mailboxes.message(stored, cleared)
             if record is not None:
                 yield record
@@ -44,9 +48,10 @@ def _newest(
 
 
 class Threads:
-    """Reads whole threads for one search page, in bounded work: each counts once.
+    """Reads complete threads for one search page, with a limit on the total work.
 
-    over: whether this step of the page has taken its time. What reads threads pauses then.
+    Each thread counts towards the limit only once. `should_yield` returns whether the current time
+    slice is used up, in which case the generators of this class yield.
     """
 
     def __init__(
@@ -56,22 +61,23 @@ class Threads:
         self._prefix, self._cleared = queries.readable(view, account_id)
         self._keywords: dict[int, tuple[frozenset[str], frozenset[str]]] = {}
         self._counted: set[int] = set()
-        self.read = 0  # messages, so far
-        self._missed = False  # keywords were asked for that were not read
-        self.paused = False  # at least once
+        self.read = 0  # The number of messages read so far.
+        self._missed = False  # A predicate needed the keywords of a thread that has not been read.
+        self.paused = False  # The reader has yielded at least once.
 
     def __contains__(self, thread: int) -> bool:
         return thread in self._counted
 
     def pause(self) -> Iterator[None]:
-        """Lets others go on, if this step has taken its time."""
+        """Yield once if the current time slice is used up, so that other requests can run."""
         if self.over():
             self.paused = True
             yield
 
     def records(self, thread: int) -> Iterator[record_pb2.MessageRecord]:
-        """All messages of it, hidden ones aside, the last one stored first. Raises
-        FILTER_UNSUPPORTED above READ_MAX messages in all.
+        """Yield the visible messages of a thread, the most recently stored message first.
+
+        Raises FILTER_UNSUPPORTED when the search page has read more than READ_MAX messages.
         """
         counts = thread not in self._counted
         self._counted.add(thread)
@@ -82,13 +88,19 @@ class Threads:
             yield record
 
     def keywords_of(self, thread: int) -> tuple[frozenset[str], frozenset[str]] | None:
-        """What all messages of it have, and what some have; None: tested() is to read it first."""
+        """Return the keywords that all messages of a thread have, and those that any has.
+
+        Returns None if the thread has not been read yet; evaluate() then reads it.
+        """
         known = self._keywords.get(thread)
         self._missed |= known is None
         return known
 
     def tested(self, test: Test, candidate: Candidate) -> Generator[None, None, bool | None]:
-        """What a test says of a message; its thread is read where it decides. Raises as records."""
+        """Evaluate a predicate on a message, reading its thread if the result depends on it.
+
+        Raises FILTER_UNSUPPORTED when the search page has read more than READ_MAX messages.
+        """
         self._missed = False
         matches = test(candidate)
         if matches is not None or not self._missed:
@@ -106,10 +118,11 @@ class Threads:
 
 
 class Collapse:
-    """Threads collapsed to their first match, for one search page (RFC 8621 section 4.4.3).
+    """Reduces each thread to its first matching message in a search (RFC 8621 section 4.4.3).
 
-    A match shows if no other match of its thread comes before it in the order. So a page does not
-    have to know those before it. key_of sorts as the search does, and is unique.
+    A match is listed if no other match of its thread sorts before it, so a page does not need to
+    know the previous pages. `sort_key` must give the order of the search, with a unique key per
+    message.
     """
 
     def __init__(
@@ -117,14 +130,18 @@ class Collapse:
     ) -> None:
         self._threads, self._mailbox = threads, mailbox
         self._test, self._key_of = test, key_of
-        # Of each thread: the key of the first match, and those before it of which nothing is known.
+        # For each thread: the sort key of its first match, and the messages whose result depends on
+        # their text.
         self._known: dict[int, tuple[Any, list[tuple[Any, record_pb2.MessageRecord]]]] = {}
 
     def before(
         self, candidate: Candidate
     ) -> Generator[None, None, list[record_pb2.MessageRecord] | None]:
-        """Those before this one that may match, in order, where only a text decides; None: one does
-        match. Raises FILTER_UNSUPPORTED as Threads does.
+        """Return the earlier messages of the candidate's thread that might also match.
+
+        These are the messages that sort before the candidate and whose result depends on their
+        text. Returns None if an earlier message is known to match. Raises FILTER_UNSUPPORTED if too
+        many thread members must be read.
         """
         thread = candidate.record.thread
         if thread not in self._known:

@@ -1,4 +1,4 @@
-"""The UIDs of a large mailbox from its gaps, without a look at each message."""
+"""Computes the UID ranges of a large mailbox from its expunged UIDs, without a full scan."""
 
 from __future__ import annotations
 
@@ -11,16 +11,19 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.queries import queries
 
-GAPS_MAX = 99_999  # the ranges between them fit into one reply
+GAPS_MAX = 99_999  # The UID ranges between this many gaps fit in one response.
 
 
 def all_uids(
     view: View, account_id: str, record: record_pb2.MailboxRecord, over: Callable[[], bool]
 ) -> Generator[None, None, list[tuple[int, int]]]:
-    """As inclusive ranges; none where the mailbox has to be walked for them. Pauses when over().
+    """Return all UIDs of a large mailbox as inclusive ranges, computed from its vanished UIDs.
 
-    The count of messages says how many UIDs are missing between the first and the last. If as many
-    are on record as vanished, all others are in use.
+    Returns an empty list if the caller must scan the mailbox instead. The generator yields whenever
+    `should_yield` returns True.
+
+    The message count determines how many UIDs are missing between the first and the last UID. If
+    exactly that many are recorded as vanished, all other UIDs are in use.
     """
     if record.total_messages <= queries.UIDS_MAX:
         return []
@@ -33,7 +36,8 @@ def all_uids(
     missing = last - first + 1 - record.total_messages
     start, end = keys.vanished(prefix, number), keys.vanished(prefix, number + 1)
     gaps: set[int] = set()
-    rows_left = min(GAPS_MAX, record.total_messages)  # beyond that a walk is quicker
+    # Beyond this number of rows, a scan of the mailbox is faster.
+    rows_left = min(GAPS_MAX, record.total_messages)
     while 0 < missing - len(gaps) <= rows_left:
         rows = list(islice(view.scan(start, end), queries.UIDS_MAX))
         if not rows:
