@@ -357,6 +357,7 @@ MOVED_MODULES = {
     "wire.callers": "wire.server.callers",
     "wire.dates": "mime.dates",
     "wire.draining": "wire.server.incoming",
+    "wire.folding": "mime.folding",
     "wire.guard": "wire.server.interceptor",
     "wire.handlers": "wire.server.incoming",
     "wire.incidents": "wire.server.observed",

@@ -11,8 +11,8 @@ from mailraft.gateway.imap.mailbox import flags
 from mailraft.gateway.imap.message.content import Content
 from mailraft.gateway.imap.message.envelope import paced_envelope
 from mailraft.gateway.imap.message.structure import body_structure
+from mailraft.mime.folding import folded_field
 from mailraft.v1 import message_pb2
-from mailraft.wire.folding import folded_field
 
 SIZE = "RFC822.SIZE"
 SEARCHED = ("SUBJECT", "FROM", "TO", "CC", "BCC")

@@ -8,7 +8,7 @@ from mailraft.gateway.imap.grammar.search import Key, walk
 from mailraft.gateway.imap.mailbox import flags, tables, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
 from mailraft.gateway.imap.message.values import ABSENT, CUT, SEARCHED
-from mailraft.wire import folding
+from mailraft.mime import folding
 
 MESSAGES_MAX = 100_000  # The index may not hold the values of more, and the store is faster then.
 KEYS_MAX = 16  # Each key is one pass over the values, in the gateway instead of the store.

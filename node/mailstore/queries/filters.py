@@ -16,10 +16,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.mime.folding import containing, folded_field, header_texts
 from mailraft.node.mailstore.errors import Refused, bad_field, mailbox_not_found
 from mailraft.v1 import error_pb2, message_pb2, search_pb2
 from mailraft.wire import tokens
-from mailraft.wire.folding import containing, folded_field, header_texts
 
 LEVELS_MAX = 16
 NODES_MAX = 256

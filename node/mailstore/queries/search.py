@@ -29,12 +29,12 @@ from operator import itemgetter
 from typing import Any
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.mime.folding import address_text
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries, search_walks
 from mailraft.node.mailstore.queries.filters import Candidate, Test, unsupported
 from mailraft.node.mailstore.queries.threads import Collapse, Threads
-from mailraft.wire.folding import address_text
 
 EXAMINED_MAX = 2_000  # messages that a walked page looks at
 SORTED_MAX = 10_000  # messages in scope of a sorted search

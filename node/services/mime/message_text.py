@@ -14,10 +14,10 @@ from typing import NamedTuple
 from mailraft.mime import charsets, html_text, transfer
 from mailraft.mime.encoded_words import decoded
 from mailraft.mime.fields import BYTE_ORDER_MARK, FIELDS_MAX
+from mailraft.mime.folding import folded_pieces
 from mailraft.node.mailstore.queries.filters import Text
 from mailraft.node.services.mime import parts as mime
 from mailraft.v1 import blob_pb2 as pb
-from mailraft.wire.folding import folded_pieces
 
 # Of one message, from its beginning: long mails are long by what is attached.
 MESSAGE_MAX_BYTES = 4 * 1024 * 1024

@@ -4,7 +4,7 @@ import unicodedata
 
 import pytest
 
-from mailraft.wire.folding import FOLDED_MAX_CHARS, folded, folded_pieces
+from mailraft.mime.folding import FOLDED_MAX_CHARS, folded, folded_pieces
 
 
 @pytest.mark.parametrize(

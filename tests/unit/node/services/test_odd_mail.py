@@ -6,9 +6,9 @@ import datetime as dt
 import pytest
 
 from mailraft.mime import addresses, dates, fields, message_ids
+from mailraft.mime.folding import folded
 from mailraft.node.services.mime.derive import derive
 from mailraft.node.services.mime.message_text import text_of
-from mailraft.wire.folding import folded
 
 HTML = b"Content-Type: text/html\n\n"
 BASE64 = b'Content-Transfer-Encoding: "base64"\n\n'

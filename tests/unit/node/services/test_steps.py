@@ -14,11 +14,12 @@ from tests.unit.node.services.test_node import ALICE, pages, request_id, running
 from tests.unit.node.services.test_search import MAILS, Filter, Request, filled, several, text
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.mime import folding
 from mailraft.node.admin.hot_spots import HotSpots
 from mailraft.node.mailstore.queries import filters, search_walks, threads
 from mailraft.node.services import steps, validate
 from mailraft.v1 import delivery_pb2, message_service_pb2, search_pb2
-from mailraft.wire import errors, folding
+from mailraft.wire import errors
 from mailraft.wire.server.observed import ServedCall
 from mailraft.wire.slots import slot_of
 
