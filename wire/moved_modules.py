@@ -282,6 +282,7 @@ MOVED_MODULES = {
     "node.services.mime.fields": "mime.fields",
     "node.services.mime.html_text": "mime.html_text",
     "node.services.mime.message_ids": "mime.message_ids",
+    "node.services.mime.message_text": "mime.message_text",
     "node.services.mime.preview": "mime.preview",
     "node.services.mime.transfer": "mime.transfer",
     "node.services.mime_fields": "mime.fields",

@@ -14,13 +14,13 @@ from copy import copy
 from itertools import chain
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.mime import message_text
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import changes_mailbox, filters, queries, search, search_walks
 from mailraft.node.mailstore.queries.threads import Threads
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import Call, ReplyRoom
-from mailraft.node.services.mime import message_text
 from mailraft.node.services.reading import blob_source, headers
 from mailraft.node.services.steps import SteadyView, Steps
 from mailraft.v1 import message_pb2

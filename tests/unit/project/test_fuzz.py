@@ -19,6 +19,7 @@ import fuzzing
 import golden_samples
 from mailbox_audit import audit
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.mime import message_text
 from mailraft.node.common.interfaces import Entry, EntryKind, LogCorruptError
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.errors import CorruptionError
@@ -27,7 +28,6 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.errors import Refused, UnknownFormatError
 from mailraft.node.services.base import Call, Service, to_error
-from mailraft.node.services.mime import message_text
 from mailraft.node.services.mime import parts as mime
 from mailraft.node.services.mime.derive import DERIVED_MAX_BYTES, derive
 from mailraft.node.services.register import services_of

@@ -9,9 +9,8 @@ import pytest
 from tests.unit.node.services.test_search import Filter, header, text
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.mime import html_text
+from mailraft.mime import html_text, message_text
 from mailraft.node.mailstore.queries import filters
-from mailraft.node.services.mime import message_text
 from mailraft.node.services.mime.derive import derive
 from mailraft.v1 import search_pb2
 

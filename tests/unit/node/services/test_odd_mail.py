@@ -7,8 +7,8 @@ import pytest
 
 from mailraft.mime import addresses, dates, fields, message_ids
 from mailraft.mime.folding import folded
+from mailraft.mime.message_text import text_of
 from mailraft.node.services.mime.derive import derive
-from mailraft.node.services.mime.message_text import text_of
 
 HTML = b"Content-Type: text/html\n\n"
 BASE64 = b'Content-Transfer-Encoding: "base64"\n\n'

@@ -6,8 +6,8 @@ from tests.unit.node.services.test_search import Filter, Request, header, severa
 from tests.unit.node.services.test_upload import chunks, send
 from tests.unit.node.services.test_upload import header as upload_header
 
+from mailraft.mime import message_text
 from mailraft.node.mailstore.queries import filters
-from mailraft.node.services.mime import message_text
 from mailraft.node.services.reading import search
 from mailraft.node.services.writing import uploads
 from mailraft.v1 import delivery_pb2, search_pb2
