@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from mailraft.mime.encoded_words import WORD, decoded
+from mailraft.mime.steps import Steps, run_steps
 
 ADDRESSES_MAX = 100  # of one field, as message.proto promises
 FIELD_MAX_CHARS = 16 * 1024  # of one field, looked at
 TOKENS_MAX = 2_000  # of one field, read the slow way: about 2 ms
+_TOKENS_PER_STEP = 500
 PART_MAX_CHARS = 512  # of a name, a local part, a domain
 
 # What nearly all mail has: name <local@domain>, "name" <local@domain>, local@domain.
@@ -26,7 +29,6 @@ _TOKEN = re.compile(
     rf'|({WORD}|\[[^\[\]\s]*+\]|[^\s"<>,:;@()\\]++|\\.?)|\s++',
     re.DOTALL,
 )
-_ESCAPED = re.compile(r"\\(.)", re.DOTALL)
 # An address within what was quoted or encoded as a whole.
 _WITHIN = re.compile(r"([^<>]*)<([^\s<>@]+)@([^\s<>@]+)>")
 _ADDRESS_LAST = re.compile(r"[^\s.@] [^\s@.][^\s@]*+@[^\s@?]++\Z")
@@ -51,7 +53,7 @@ def parse(text: str) -> tuple[list[Parsed], bool]:
         match = _COMMON.match(text, position)
         if match is None:
             slow = _Slow(found)
-            slow.run(text[position:])
+            run_steps(slow.run(text[position:]))
             return slow.found[:ADDRESSES_MAX], cut or slow.full or len(slow.found) > ADDRESSES_MAX
         if len(found) == ADDRESSES_MAX:
             return found, True
@@ -61,6 +63,34 @@ def parse(text: str) -> tuple[list[Parsed], bool]:
         found.append(address if is_short else _address(*address))
         position = match.end()
     return found, cut
+
+
+class UndecodedAddress(NamedTuple):
+    """An address as it was written, apart from quoting. Missing components are empty.
+
+    A group starts with a marker whose `local_part` is the group's name, and ends with a marker
+    whose `local_part` is empty.
+    """
+
+    name: bytes
+    route: bytes
+    local_part: bytes
+    domain: bytes
+    is_group_marker: bool
+
+
+def parse_undecoded(
+    value: bytes, max_addresses: int, max_bytes: int
+) -> Steps[list[UndecodedAddress]]:
+    """Parse an unfolded address field by the rules of `parse`, but keep its original bytes.
+
+    Encoded words are not decoded. Only the first `max_bytes` are read, and an address that this
+    limit cuts off is omitted, because its beginning could be somebody else's address.
+    """
+    parser = _UndecodedParser(max_addresses)
+    text = value[:max_bytes].decode("utf-8", "surrogateescape")
+    yield from parser.run(text, is_truncated=len(value) > max_bytes)
+    return parser.addresses()
 
 
 def _address(name: str, local: str, domain: str | None) -> Parsed:
@@ -78,6 +108,7 @@ class _Part:
     name: list[str] = field(default_factory=list)
     comment: list[str] = field(default_factory=list)
     route: list[str] | None = None  # within < >
+    source_route: list[str] | None = None
     quoted: bool = False
     trails: bool = False  # no comma stands between the last address and this
 
@@ -88,18 +119,27 @@ class _Part:
 class _Slow:
     """Comments, groups, routes, quoted local parts, and what is not an address at all."""
 
-    def __init__(self, found: list[Parsed]) -> None:
+    def __init__(
+        self,
+        found: list[Parsed],
+        max_addresses: int = ADDRESSES_MAX,
+        max_tokens: int | None = TOKENS_MAX,
+    ) -> None:
         self.found = found
         self.full = False
+        self._max_addresses, self._max_tokens = max_addresses, max_tokens
         self._part = _Part()
         self._in_group = False
         self._depth = 0  # of comments
 
-    def run(self, text: str) -> None:
+    def run(self, text: str, is_truncated: bool = False) -> Steps[None]:
+        """Append the addresses in `text` to the result. Omit the last one if `is_truncated`."""
         for count, match in enumerate(_TOKEN.finditer(text)):
-            if len(self.found) >= ADDRESSES_MAX or count >= TOKENS_MAX:
+            if len(self.found) >= self._max_addresses or count == self._max_tokens:
                 self.full = True
                 break
+            if count and not count % _TOKENS_PER_STEP:
+                yield
             quoted, special, atom = match.groups()
             if self._depth:
                 self._comment(match[0])
@@ -107,14 +147,15 @@ class _Slow:
                 self._special(special)
             elif quoted is not None:
                 self._part.quoted = True
-                self._add(_ESCAPED.sub(r"\1", quoted))
+                self._add(_unescape(quoted))
             elif atom is not None:
                 self._add(atom)
             elif self._part.route is None and self._part.name:
                 self._part.name.append(" ")
-        self._end()
+        if not is_truncated:
+            self._end()
         if self._in_group:
-            self._push("", "", "")
+            self._push_group_marker(None)
 
     def _comment(self, token: str) -> None:
         self._depth += {"(": 1, ")": -1}.get(token, 0)
@@ -141,16 +182,17 @@ class _Slow:
             case ";":
                 self._end()
                 if self._in_group:
-                    self._push("", "", "")
+                    self._push_group_marker(None)
                 self._in_group = False
             case _:
                 self._add(token)
 
     def _colon(self) -> None:
         if self._part.route is not None:
-            self._part.route.clear()  # the route before the address (RFC 5322 section 4.4)
+            # The text so far was an obsolete source route (RFC 5322 section 4.4).
+            self._part.source_route, self._part.route = self._part.route, []
         elif not self._in_group:
-            self._push("", decoded("".join(self._part.name).strip()), "")
+            self._push_group_marker("".join(self._part.name).strip())
             self._part = _Part()
             self._in_group = True
 
@@ -164,10 +206,12 @@ class _Slow:
         before, comment = "".join(part.name).strip(), "".join(part.comment).strip()
         if part.route is not None:
             self._push_address(before or comment, "".join(part.route))
+            if part.source_route:
+                self._record_source_route("".join(part.source_route))
         elif part.trails and "@" not in before:  # <ann@example.org> Ann
             name, local, domain = self.found[-1]
-            self.found[-1] = (name or _address(before or comment, "", "")[0], local, domain)
-        elif within := _WITHIN.fullmatch(decoded(before)):
+            self.found[-1] = (name or self._normalize(before or comment, "", "")[0], local, domain)
+        elif within := _WITHIN.fullmatch(self._decode(before)):
             self._push(within[1].strip(), within[2], within[3])
         elif not part.quoted and " " in before and _ADDRESS_LAST.search(before):
             self._push_words(before.split(), comment)
@@ -184,6 +228,8 @@ class _Slow:
         """Addresses without commas between them, or behind their names without < and >."""
         name: list[str] = []
         for word in words:
+            if len(self.found) > self._max_addresses:
+                break
             if "@" in word and "=?" not in word:
                 address = (
                     word.removeprefix("[mailto:").removesuffix("]") if word[0] == "[" else word
@@ -198,4 +244,70 @@ class _Slow:
         self._push(name, local or domain, domain if local and domain else None)
 
     def _push(self, name: str, local: str, domain: str | None) -> None:
-        self.found.append(_address(name, local, domain if local else ""))
+        self.found.append(self._normalize(name, local, domain if local else ""))
+
+    def _push_group_marker(self, name: str | None) -> None:
+        """Append the start of the group with this name, or the end of a group for None."""
+        self._push("", self._decode(name or ""), "")
+
+    def _record_source_route(self, route: str) -> None:
+        """Handle the source route of the last address. Decoded addresses do not keep it."""
+
+    def _decode(self, text: str) -> str:
+        return decoded(text)
+
+    def _normalize(self, name: str, local: str, domain: str | None) -> Parsed:
+        return _address(name, local, domain)
+
+
+class _UndecodedParser(_Slow):
+    """An address list parser that keeps encoded words and source routes, and marks groups."""
+
+    def __init__(self, max_addresses: int) -> None:
+        super().__init__([], max_addresses, max_tokens=None)
+        self._routes: dict[int, str] = {}
+        self._group_markers: set[int] = set()
+
+    def addresses(self) -> list[UndecodedAddress]:
+        """Return the parsed addresses as bytes."""
+        return [
+            UndecodedAddress(
+                b" ".join(_to_bytes(name).split()),
+                _to_bytes(self._routes.get(index, "")),
+                _to_bytes(local),
+                _to_bytes(domain or ""),
+                index in self._group_markers,
+            )
+            for index, (name, local, domain) in enumerate(self.found)
+            if index < self._max_addresses or index in self._group_markers
+        ]
+
+    def _end(self) -> None:
+        part = self._part
+        if not part.name and part.route is None and not part.trails:
+            part.comment.clear()  # A comment by itself is not an address.
+        super()._end()
+
+    def _push_group_marker(self, name: str | None) -> None:
+        self._group_markers.add(len(self.found))
+        # A group without a name needs one, or its start would look like its end.
+        super()._push_group_marker(None if name is None else name or "group")
+
+    def _record_source_route(self, route: str) -> None:
+        if route.startswith("@"):
+            self._routes[len(self.found) - 1] = route
+
+    def _decode(self, text: str) -> str:
+        return text
+
+    def _normalize(self, name: str, local: str, domain: str | None) -> Parsed:
+        return name, local, domain
+
+
+def _to_bytes(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")
+
+
+def _unescape(quoted: str) -> str:
+    """Remove the backslash from each quoted pair in the content of a quoted string."""
+    return "\\".join([each.replace("\\", "") for each in quoted.split("\\\\")])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
@@ -27,6 +28,10 @@ class ChunkedBytes:
 
     def __len__(self) -> int:
         return self._starts[-1]
+
+    def __getitem__(self, span: builtins.slice) -> bytes:
+        """Return the bytes of a slice. Both bounds are required, and must be within the data."""
+        return self.slice(span.start, span.stop)
 
     def byte(self, at: int) -> int:
         number = bisect_right(self._starts, at) - 1

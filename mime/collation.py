@@ -17,6 +17,15 @@ def collation_key(text: str) -> bytes:
     return canonical.encode()[:KEY_MAX_BYTES]
 
 
+def casefold_key(text: str) -> str:
+    """Return the text decomposed and in lower case, the form by which SearchMessages sorts.
+
+    It orders letters as `collation_key` does, except that "ß" counts as "ss" and that punctuation
+    such as "_" precedes them. Page tokens contain this form, so it must not change.
+    """
+    return unicodedata.normalize("NFKD", text).casefold()
+
+
 @functools.lru_cache(maxsize=8_192)
 def _canonicalize(character: str) -> str:
     # The RFC uses the simple title case mapping, which never expands a character as "ß" to "Ss".

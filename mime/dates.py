@@ -9,6 +9,9 @@ from datetime import date
 from typing import Final
 
 OFFSET_MAX_S: Final = 100 * 3600  # A zone has two digits for its hours.
+MONTH_ABBREVIATIONS: Final = (
+    "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
+)  # fmt: skip
 
 _COMMON = re.compile(
     r"\s*(?:[A-Za-z]{3},\s*)?(\d{1,2})\s+([A-Za-z]{3})\s+([1-9]\d{3})\s+(\d\d):(\d\d)(?::(\d\d))?"

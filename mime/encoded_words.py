@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import binascii
 import re
+from base64 import b64encode
 
 from mailraft.mime.charsets import codec_of, decode
 
@@ -18,6 +19,7 @@ _WORD = re.compile(WORD)
 _NO_LETTER = re.compile(rb"[^A-Za-z0-9+/]+")
 _BETWEEN_WORDS = re.compile(r"(\?=)\s+(?==\?)")
 
+_CHARS_PER_WORD = 11  # Even at four bytes each, they fit into an encoded word of 75 characters.
 _REMOVED = "\0\r\n\ufeff"  # an encoded word may hold what a header must not
 
 
@@ -49,6 +51,20 @@ def decoded(text: str) -> str:
     for each in _REMOVED:  # a third of what str.translate takes
         whole = whole.replace(each, "")
     return whole
+
+
+def is_plain_ascii(text: str) -> bool:
+    """Return whether the text can appear in a header field without being encoded."""
+    return text.isascii() and text.replace("\t", " ").isprintable()
+
+
+def encode_words(text: str) -> str:
+    """Return the text as UTF-8 encoded words, or unchanged if it is printable ASCII."""
+    if is_plain_ascii(text):
+        return text
+    starts = range(0, len(text), _CHARS_PER_WORD)
+    pieces = (text[start : start + _CHARS_PER_WORD].encode() for start in starts)
+    return " ".join(f"=?utf-8?b?{b64encode(piece).decode()}?=" for piece in pieces)
 
 
 def _utf_8_or_latin(content: bytes) -> str:

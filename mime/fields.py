@@ -19,6 +19,9 @@ PARAMETERS_MAX: Final = 64
 VALUE_MAX_CHARS: Final = 8 * 1024  # of a MIME field
 PARAMETER_MAX_CHARS: Final = 2 * 1024
 
+# This much must follow a line that is not a field before the header is known to end there.
+_LOOKAHEAD_BYTES: Final = 1024
+
 BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
 
 # What a line of a header begins with: a name and a colon, or a blank where it goes on with the one
@@ -56,6 +59,22 @@ def header_end(block: bytes) -> int:
         return start
     last = _LAST_LINE_END.search(block, start)
     return len(block) if last is None else last.end()
+
+
+def find_body(window: bytes, is_complete: bool) -> tuple[int, int] | None:
+    """Return the offset at which the header fields end and the offset at which the body starts.
+
+    `window` is the beginning of a message or part, and `is_complete` means that it is all of it.
+    The two offsets are equal if no empty line follows the header. Return None if a larger window is
+    needed to find them.
+    """
+    end = header_end(window)
+    empty = _EMPTY_LINE.match(window, end)
+    # A CR at the end of the window may be the first half of a CRLF.
+    has_empty_line = empty is not None and (empty.end() < len(window) or empty[0] != b"\r")
+    if has_empty_line or is_complete or len(window) - end > _LOOKAHEAD_BYTES:
+        return end, end if empty is None else empty.end()
+    return None
 
 
 class Header(NamedTuple):

@@ -8,25 +8,14 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain
-
-from mailraft.v1 import message_pb2
 
 # Of one call: it holds up every other thread for about 50 ns a character where text is not ASCII.
 FOLDED_MAX_CHARS = 16 * 1024
 _PIECE_CHARS = 4 * 1024
-# Folded text has no capital letter, so nothing is found across two values.
-_BETWEEN = " A "
 
-_ADDRESSES = {
-    "from": "from_addrs",
-    "sender": "sender_addrs",
-    "reply-to": "reply_to_addrs",
-    "to": "to_addrs",
-    "cc": "cc_addrs",
-    "bcc": "bcc_addrs",
-}
+_ADDRESS_FIELDS = frozenset(("from", "sender", "reply-to", "to", "cc", "bcc"))
 
 # What has no other form in Unicode, and what programs type in place of ' " and -.
 _ALIKE = {
@@ -102,42 +91,9 @@ def containing(value: str, field: str = "") -> Callable[[str], bool]:
 
     field: the text is that `folded_field`, which has names of people without their quotes.
     """
-    wanted = folded(value.replace('"', "") if field in _ADDRESSES else value)
+    wanted = folded(value.replace('"', "") if field in _ADDRESS_FIELDS else value)
     begins, ends, whole = wanted.lstrip(), wanted.rstrip(), wanted.strip()
     return lambda text: (
         whole in text
         and (wanted in text or text.startswith(begins) or text.endswith(ends) or text == whole)
     )
-
-
-def folded_field(derived: message_pb2.Derived, name: str) -> str | None:
-    """All values of a header field that Derived has, for comparisons; None: it has none."""
-    values = header_texts(derived, name)
-    return _BETWEEN.join(map(folded, values)) if values else None
-
-
-def header_texts(derived: message_pb2.Derived, name: str) -> list[str] | None:
-    """The values of a header field as far as Derived has them; None: it never has this field."""
-    envelope = derived.envelope
-    if name in _ADDRESSES:
-        return [address_text(each) for each in getattr(envelope, _ADDRESSES[name])]
-    match name:
-        case "subject":
-            found: Iterable[str] = [envelope.subject]
-        case "date":
-            found = [envelope.date]
-        case "message-id":
-            found = [f"<{envelope.message_id}>"] if envelope.message_id else []
-        case "in-reply-to":
-            found = [f"<{each}>" for each in envelope.in_reply_to]
-        case "references":
-            found = [f"<{each}>" for each in derived.references]
-        case _:
-            return None
-    return [each for each in found if each]
-
-
-def address_text(address: message_pb2.Address) -> str:
-    """As it stands in a header: name <mailbox@host>."""
-    plain = f"{address.mailbox}@{address.host}" if address.host else address.mailbox
-    return f"{address.name} <{plain}>" if address.name and plain else address.name or plain

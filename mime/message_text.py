@@ -7,7 +7,8 @@ Runs in another thread, so what is slow is done in pieces: others get their turn
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple
 
@@ -15,9 +16,7 @@ from mailraft.mime import charsets, html_text, transfer
 from mailraft.mime.encoded_words import decoded
 from mailraft.mime.fields import BYTE_ORDER_MARK, FIELDS_MAX
 from mailraft.mime.folding import folded_pieces
-from mailraft.node.mailstore.queries.filters import Text
-from mailraft.node.services.mime import parts as mime
-from mailraft.v1 import blob_pb2 as pb
+from mailraft.mime.parts import MimePart, parse_parts
 
 # Of one message, from its beginning: long mails are long by what is attached.
 MESSAGE_MAX_BYTES = 4 * 1024 * 1024
@@ -33,9 +32,20 @@ _FLOWED = re.compile(r" \r?\n(?:>+ ?| )?")  # RFC 3676: a line that goes on, and
 _QUOTE_IN_CJK = re.compile(r"\n>[> ]{0,20}(?=[\u2e80-\u9fff])")
 
 
+@dataclass(frozen=True, slots=True)
+class SearchableText:
+    """The decoded and folded text of a message.
+
+    `fields` holds the lower-case name and the value of each header field.
+    """
+
+    fields: Sequence[tuple[str, str]]
+    body: str
+
+
 class _Part(NamedTuple):
     raw: bytes  # what its places count in
-    part: pb.BodyPart
+    part: MimePart
     attached: bool = False  # a message within one
 
     def header(self) -> bytes:
@@ -48,7 +58,7 @@ class _Part(NamedTuple):
         return transfer.decoded(self.body(), self.part.encoding)
 
 
-def text_of(raw: bytes) -> Text:
+def text_of(raw: bytes) -> SearchableText:
     """As conditions compare it."""
     raw = raw[:MESSAGE_MAX_BYTES]
     parts = list(_parts(raw))
@@ -58,7 +68,7 @@ def text_of(raw: bytes) -> Text:
     # match a search for one field of the message.
     part_fields = (value for each in parts[1:] for _, value in _fields(each))
     fields += [("", _folded(value)) for value in islice(part_fields, FIELDS_MAX)]
-    return Text(fields[:FIELDS_MAX], _folded("".join(_up_to_limit(parts))))
+    return SearchableText(fields[:FIELDS_MAX], _folded("".join(_up_to_limit(parts))))
 
 
 def _folded(text: str) -> str:
@@ -79,7 +89,7 @@ def _up_to_limit(parts: list[_Part]) -> Iterator[str]:
 def _parts(raw: bytes) -> Iterator[_Part]:
     """The message and all within, in their order."""
     left_bytes = PARSED_AGAIN_MAX_BYTES
-    waiting = [_Part(raw, mime.parse(raw).root)]
+    waiting = [_Part(raw, parse_parts(raw).root)]
     while waiting:
         found = waiting.pop()
         yield found
@@ -95,18 +105,18 @@ def _parsed_again(found: _Part) -> list[_Part]:
     """What is in a part that the structure has nothing of."""
     if _holds_message(found.part):
         raw = found.content()
-        return [_Part(raw, mime.parse(raw).root, attached=True)]
+        return [_Part(raw, parse_parts(raw).root, attached=True)]
     raw = found.header() + found.body()
-    return [_Part(raw, each) for each in mime.parse(raw).root.parts]
+    return [_Part(raw, each) for each in parse_parts(raw).root.parts]
 
 
-def _holds_message(part: pb.BodyPart) -> bool:
+def _holds_message(part: MimePart) -> bool:
     return part.type == "message" and part.subtype in ("rfc822", "global", "news")
 
 
-def _charset(part: pb.BodyPart) -> str:
+def _charset(part: MimePart) -> str:
     """The first that is named."""
-    own = next((each.value for each in part.parameters if each.name == "charset"), "")
+    own = part.parameters.get("charset", "")
     return own or next(filter(None, map(_charset, part.parts)), "")
 
 
@@ -125,8 +135,8 @@ def _fields(message: _Part) -> Iterator[tuple[str, str]]:
             yield name, decoded(value)
 
 
-def _file_name(part: pb.BodyPart) -> str:
-    names = {each.name: each.value for each in (*part.parameters, *part.disposition_parameters)}
+def _file_name(part: MimePart) -> str:
+    names = part.parameters | part.disposition_parameters
     return names.get("filename") or names.get("name", "")
 
 
@@ -138,7 +148,7 @@ def _text(found: _Part) -> str:
     if part.type != "text" and (part.type != "message" or _holds_message(part)):
         return text
     content = found.content()
-    parameters = {each.name: each.value for each in part.parameters}
+    parameters = part.parameters
     charset = parameters.get("charset", "")
     if part.subtype in ("html", "enriched"):
         source = charsets.guessed(content, charset or charsets.of_html(content))

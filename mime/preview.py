@@ -6,11 +6,11 @@ Reads no more than it needs: of a text its beginning, of the parts behind only t
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from mailraft.mime import charsets, html_text, transfer
 from mailraft.mime.fields import boundary_of, read_header, split_value
+from mailraft.mime.multipart import split_multipart
 
 PREVIEW_MAX_CHARS: Final = 256  # RFC 8621 section 4.1.4
 PARTS_MAX: Final = 100  # looked at
@@ -39,7 +39,6 @@ _READ: Final = frozenset(
     )
 )
 
-_REST_OF_DELIMITER = re.compile(rb"(--)?[ \t]*(?:\r\n|[\r\n]|\Z)")
 # Signatures, what is encrypted, and the key to it.
 _NO_FILES: Final = frozenset(
     f"application/{kind}"
@@ -134,7 +133,7 @@ class _Look:
     def _parts(self, within: str, boundary: bytes, start: int, end: int, level: int) -> bool:
         """Of a multipart: whether it has any."""
         found = False
-        for first, last in _between(self.raw, boundary, start, end):
+        for first, last in split_multipart(self.raw, boundary, start, end, DELIMITERS_MAX):
             found = True
             if self.preview and (bare := _BARE_TEXT.match(self.raw, first, last)) is not None:
                 self.is_html |= bare[1] is not None
@@ -146,27 +145,6 @@ class _Look:
             if self.preview and (self.attached or within in _NO_FILES_WITHIN):
                 break
         return found
-
-
-def _between(raw: bytes, boundary: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
-    """As parts.parse finds them, of bytes in one piece."""
-    delimiter = b"--" + boundary
-    first = -1
-    at = raw.find(delimiter, start, end) if boundary else -1
-    for _ in range(DELIMITERS_MAX):
-        if at < 0:
-            break
-        after = at + len(delimiter)
-        line = _REST_OF_DELIMITER.match(raw, after, end)
-        if line is not None and (at == start or raw[at - 1] in b"\r\n"):
-            if first >= 0:
-                yield first, at
-            if line[1]:
-                return
-            first = line.end()
-        at = raw.find(delimiter, after, end)
-    if first >= 0:
-        yield first, end
 
 
 def _is_attachment(part: Part, *, first: bool, is_html: bool) -> bool:

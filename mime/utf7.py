@@ -33,6 +33,22 @@ def decode(name: str) -> str:
     return decoded
 
 
+def decode_leniently(name: str) -> str:
+    """Decode the valid modified UTF-7 sequences in a name, and keep all other text unchanged.
+
+    This suits names in the file system, where some programs write UTF-8 or a literal "&".
+    """
+    return _ENCODED.sub(_decode_run_if_valid, name)
+
+
+def _decode_run_if_valid(run: re.Match[str]) -> str:
+    try:
+        text = _decode_run(run)
+    except ValueError:
+        return run[0]
+    return text if encode(text) == run[0] else run[0]
+
+
 def _decode_run(run: re.Match[str]) -> str:
     if not run[1]:
         return "&"

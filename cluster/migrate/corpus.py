@@ -7,7 +7,6 @@ quoting stays as it is, because an mbox file does not say whether it quotes.
 from __future__ import annotations
 
 import io
-import re
 import tarfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -17,15 +16,13 @@ from typing import IO
 import zstandard
 
 from mailraft.cluster.errors import CorpusError
+from mailraft.cluster.migrate.files import Dialect
+from mailraft.cluster.migrate.sources import mbox
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 PACKED_SUFFIX = ".tar.zst"
 MESSAGE_SUFFIX = ".eml"
-MBOX_FROM = b"From "
 LEADS_OUT = "is a link that leads out of its folder"
-# RFC 4155 appendix A: sender and asctime. A line of text that begins with "From " has no such time.
-_MBOX_SEPARATOR = re.compile(rb"From .*\d:\d\d.*\d{4}")
-_EMPTY_LINES = (b"\n", b"\r\n")
 # Of an archive between two files in it: their names and such, which are held in memory.
 _HEADERS_MAX_BYTES = 1024 * 1024
 
@@ -77,7 +74,7 @@ def _reader(path: Path) -> tuple[str, Reader]:
         if path.name.endswith(PACKED_SUFFIX):
             return "packed corpus", _read_archive
         with path.open("rb") as file:
-            if file.read(len(MBOX_FROM)) == MBOX_FROM:
+            if mbox.is_mbox(file.read(mbox.CONTEXT_BYTES)):
                 return "mbox file", _read_mbox
         raise CorpusError(f"{path} is neither a {PACKED_SUFFIX} archive nor an mbox file")
     if any(path.glob(f"*{PACKED_SUFFIX}")):
@@ -159,23 +156,8 @@ def _read_files(folder: Path, paths: Iterator[Path]) -> Iterator[CorpusMessage]:
 
 def _read_mbox(path: Path, _max_bytes: int) -> Iterator[CorpusMessage]:
     """Messages without their separator line, and without the empty line that ends each."""
-    lines: list[bytes] = []
-    number = 0
     with path.open("rb") as file:
-        for line in file:
-            # RFC 4155: the first line, and then each such line after an empty one.
-            after_empty = bool(lines) and lines[-1] in _EMPTY_LINES
-            if not number or (after_empty and _MBOX_SEPARATOR.match(line)):
-                if number:
-                    yield _mbox_message(path, number, lines)
-                number += 1
-                lines = []
-            else:
-                lines.append(line)
-    yield _mbox_message(path, number, lines)
-
-
-def _mbox_message(path: Path, number: int, lines: list[bytes]) -> CorpusMessage:
-    if lines and lines[-1] in _EMPTY_LINES:
-        lines.pop()
-    return CorpusMessage(f"{path.name}#{number}", b"".join(lines))
+        # The dialect mboxcl2 quotes nothing, so the reader leaves ">From " lines unchanged.
+        messages = mbox.read(file, path.stat().st_size, Dialect.MBOXCL2)
+        for number, message in enumerate(messages, start=1):
+            yield CorpusMessage(f"{path.name}#{number}", message.raw)

@@ -2,34 +2,26 @@
 
 from __future__ import annotations
 
-import re
-
 from mailraft.mime import dates
+from mailraft.mime.raw_fields import find_empty_line, read_first_values
+from mailraft.mime.steps import run_steps
 
 HEADER_MAX_BYTES = 256 * 1024  # looked at
 DATE_MAX_CHARS = 256
 
-_EMPTY_LINE = re.compile(rb"\r?\n")
-_END = re.compile(rb"\n\r?\n")
-_FIELD = re.compile(rb"^([!-9;-~]+)[ \t]*:(.*(?:\n[ \t].*)*)", re.MULTILINE)
-
 
 def end_of(data: bytes, start: int = 0) -> int:
     """Where the text of a message begins. Without an empty line all is header."""
-    if empty := _EMPTY_LINE.match(data, start):
-        return empty.end()
-    found = _END.search(data, start, start + HEADER_MAX_BYTES)
-    return found.end() if found else min(len(data), start + HEADER_MAX_BYTES)
+    end = find_empty_line(data, start, HEADER_MAX_BYTES)
+    return end or min(len(data), start + HEADER_MAX_BYTES)
 
 
 def fields(raw: bytes) -> dict[bytes, bytes]:
     """The header's fields, the first of each name, which is in lower case. Values are unfolded."""
     if b"\n" not in raw:
         raw = raw[:HEADER_MAX_BYTES].replace(b"\r", b"\n")
-    found: dict[bytes, bytes] = {}
-    for match in _FIELD.finditer(raw, 0, end_of(raw)):
-        found.setdefault(match[1].lower(), match[2].translate(None, b"\r\n").strip())
-    return found
+    values = run_steps(read_first_values(raw[: end_of(raw)]))
+    return {name: value.replace(b"\r", b"") for name, value in values.items()}
 
 
 def received_ms(header: dict[bytes, bytes]) -> int | None:

@@ -11,6 +11,7 @@ from typing import TypeVar
 from mailraft.gateway.common.spool import Extent
 from mailraft.gateway.imap.errors import BadError
 from mailraft.mime import utf7
+from mailraft.mime.dates import MONTH_ABBREVIATIONS
 
 T = TypeVar("T")
 Piece = bytes | Extent
@@ -30,7 +31,6 @@ _NUMBER = re.compile(rb"\d{1,20}")
 _RANGE = rb"(?:\d{1,10}|\*)(?::(?:\d{1,10}|\*))?"
 _SET = re.compile(_RANGE + rb"(?:," + _RANGE + rb")*")
 _LITERAL = re.compile(rb"~?\{\d+\+?\}\Z")
-_MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _DATE = re.compile(r"(\d{1,2})-([A-Za-z]{3})-(\d{4})\Z")
 _DATE_TIME = re.compile(r"([ \d]?\d-[A-Za-z]{3}-\d{4}) (\d\d):(\d\d):(\d\d) ([+-])(\d\d)(\d\d)\Z")
 
@@ -246,9 +246,11 @@ def _number_or_star(raw: bytes) -> int:
 
 def _date(text: str) -> date:
     found = _DATE.match(text)
-    if found and found[2].lower() in _MONTHS:
+    if found and found[2].title() in MONTH_ABBREVIATIONS:
         try:
-            return date(int(found[3]), _MONTHS.index(found[2].lower()) + 1, int(found[1]))
+            return date(
+                int(found[3]), MONTH_ABBREVIATIONS.index(found[2].title()) + 1, int(found[1])
+            )
         except ValueError:
             pass
     raise BadError(f"Invalid date {text!r}")

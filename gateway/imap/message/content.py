@@ -10,15 +10,17 @@ from typing import TypeVar
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.imap.grammar.fetch import Section
-from mailraft.gateway.imap.message.header_fields import normalize_names, select_fields
-from mailraft.gateway.imap.message.line_ends import Layout, with_crlf
+from mailraft.gateway.imap.message.line_ends import Layout
+from mailraft.mime.fields import find_body
+from mailraft.mime.line_ends import with_crlf
+from mailraft.mime.raw_fields import normalize_names, select_fields
 from mailraft.v1 import blob_pb2, message_pb2
 
 T = TypeVar("T")
 AT_ONCE = 32  # messages that are read at the same time: the client asks for them in one call
 WHOLE_BYTES = 256 * 1024  # a message up to here is read at once
-_HEADER_BYTES = 16 * 1024  # of a larger one, what its header most probably fits in
-_HEADER_MAX_BYTES = 2 * 1024 * 1024
+# The gateway searches this much for the end of a header. The store locates the end of a longer one.
+_HEADER_BYTES = 32 * 1024
 READ_AHEAD_BYTES = 1024 * 1024  # of a larger message, the most that is requested at once
 
 Place = tuple[int, int]
@@ -52,7 +54,8 @@ class Content:
         self._mail, self._account, self.message = mail, account, message
         self.checkpoint = (pacer or _SharedPacer()).checkpoint
         self._small = message.size_bytes <= WHOLE_BYTES
-        self._header = with_crlf(message.header)
+        self._prefix = with_crlf(message.header)  # The leading bytes that have already been read.
+        self._header: bytes | None = None
         self._whole: bytes | None = None
         self._whole_stored: bytes | None = None
         self._layout: Layout | None = None
@@ -74,8 +77,8 @@ class Content:
 
     async def read(self, start: int, count: int) -> bytes:
         """Some of the bytes that it has."""
-        if start + count <= len(self._header):
-            return self._header[start : start + count]
+        if start + count <= len(self._prefix):
+            return self._prefix[start : start + count]
         return b"".join([each async for each in self.chunks(start, count)])
 
     async def chunks(self, start: int, count: int) -> AsyncIterator[bytes]:
@@ -116,17 +119,27 @@ class Content:
             start = stop
 
     async def header(self) -> bytes:
-        """Return the header with its empty line. One without an end is cut off at a limit."""
-        if not self._header:
-            limit, count = min(self.message.size_bytes, _HEADER_MAX_BYTES), _HEADER_BYTES
-            data = await self._all() if self._small else b""
-            offset = limit if self._small else 0
-            while (end := _header_end(data)) is None and offset < limit:
-                async for chunk in self.stored_chunks(offset, min(count, limit) - offset):
-                    data += with_crlf(chunk, data[-1:])
-                offset, count = count, count * 8
-            self._header = data[:end]
+        """Return the header of the message, including the empty line after it if there is one.
+
+        The header ends where the store's MIME parser ends it, so that BODY[HEADER] and BODY[TEXT]
+        agree with BODYSTRUCTURE, even for a malformed message.
+        """
+        if self._header is None:
+            # The record's header runs to the first empty line, and nothing after that matters.
+            is_complete = bool(self._prefix) or self._small
+            if not self._prefix:
+                self._prefix = await self._read_prefix()
+            window = self._prefix[:_HEADER_BYTES]
+            offsets = find_body(window, is_complete and len(window) == len(self._prefix))
+            size = offsets[1] if offsets else (await self.structure()).body_offset_bytes
+            self._header = await self.read(0, size)
         return self._header
+
+    async def _read_prefix(self) -> bytes:
+        if self._small:
+            return await self._all()
+        size = min(_HEADER_BYTES, self.message.size_bytes)
+        return with_crlf(b"".join([chunk async for chunk in self.stored_chunks(0, size)]))
 
     async def place(self, section: Section) -> Place | None:
         """Where the bytes of a section are; those of HEADER.FIELDS are chosen from HEADER. None:
@@ -191,14 +204,6 @@ class Content:
             return [chunk async for chunk in stream]
         except errors.BlobNotFoundError:
             raise errors.MessageNotFoundError from None
-
-
-def _header_end(data: bytes) -> int | None:
-    """Return the offset after the first empty line, in data whose lines end with CRLF."""
-    if data.startswith(b"\r\n"):
-        return 2
-    found = data.find(b"\n\r\n")
-    return None if found < 0 else found + 3
 
 
 async def of_each(

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Protocol
 
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.message.content import READ_AHEAD_BYTES, Content, find_part
-from mailraft.gateway.imap.message.line_ends import with_crlf
+from mailraft.mime.line_ends import with_crlf
 from mailraft.mime.transfer_streams import DECODERS, IDENTITY_ENCODINGS
 from mailraft.v1 import blob_pb2
 

@@ -2,26 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from array import array
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection
+
+from mailraft.mime.raw_fields import locate_fields
 
 Checkpoint = Callable[[], Awaitable[None]]
 
-_FIELD = re.compile(rb"^(([!-9;-~]++)[ \t]*+:.*+\n?+(?:[ \t].*+\n?+)*+)", re.MULTILINE)
 _FIELDS_PER_CHECKPOINT = 1_000
 _OTHER = b""  # stands for all names that no section mentions
-
-
-def normalize_names(names: Iterable[str]) -> frozenset[bytes]:
-    """Return field names in the form in which they are compared."""
-    return frozenset(name.lower().encode() for name in names if name)
-
-
-def select_fields(header: bytes, names: Collection[bytes], negate: bool) -> bytes:
-    """Return the fields that have one of the normalized names, or all others, and an empty line."""
-    found = [field for field, name in _FIELD.findall(header) if (name.lower() in names) != negate]
-    return b"".join(found) + b"\r\n"
 
 
 class FieldIndex:
@@ -33,12 +22,11 @@ class FieldIndex:
 
     async def build(self, names: Collection[bytes]) -> None:
         """Prepare for selections that mention only these normalized names."""
-        for number, field in enumerate(_FIELD.finditer(self._header)):
-            name = field[2].lower()
+        for number, (name, start, end) in enumerate(locate_fields(self._header)):
             key = name if name in names else _OTHER
             if key not in self._spans:
                 self._spans[key] = array("Q")
-            self._spans[key].append(field.start() << 32 | field.end())
+            self._spans[key].append(start << 32 | end)
             if not number % _FIELDS_PER_CHECKPOINT:
                 await self._checkpoint()
 

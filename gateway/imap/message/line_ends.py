@@ -7,12 +7,6 @@ from bisect import bisect_left, bisect_right
 from mailraft.v1 import blob_pb2
 
 
-def with_crlf(stored: bytes, before: bytes = b"") -> bytes:
-    """With a CR before each LF that has none. before: the byte before these."""
-    sent = stored.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
-    return sent[1:] if before == b"\r" and stored.startswith(b"\n") else sent
-
-
 class Layout:
     """The parts of a message at their places in what is sent. as_stored: it has no bare LF."""
 

@@ -10,7 +10,8 @@ from mailraft.gateway.imap.grammar.fetch import FetchItem, Section
 from mailraft.gateway.imap.grammar.output import NIL, literal, replace_nul
 from mailraft.gateway.imap.message import decoded, values
 from mailraft.gateway.imap.message.content import Content, Place
-from mailraft.gateway.imap.message.header_fields import FieldIndex, normalize_names, select_fields
+from mailraft.gateway.imap.message.header_fields import FieldIndex
+from mailraft.mime.raw_fields import normalize_names, select_fields
 
 HELD_MAX_BYTES = 256 * 1024  # of the literals of one message; the others are streamed
 _INDEXED_ABOVE_BYTES = 16 * 1024

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from base64 import b64encode
 from collections.abc import Iterable, Sequence
 from urllib.parse import quote
 
 from mailraft.gateway.imap.grammar.output import NIL, listed, nil_or, string
 from mailraft.gateway.imap.message.content import Content
 from mailraft.gateway.imap.message.envelope import paced_envelope
+from mailraft.mime.encoded_words import encode_words, is_plain_ascii
 from mailraft.v1 import blob_pb2
 
 _MESSAGE, _GLOBAL = ("message", "rfc822"), ("message", "global")
-_WORD_CHARS = 11  # even at four bytes each, they fit into an encoded word of 75 characters
 _EMPTY = b'("text" "plain" ("charset" "us-ascii") NIL NIL "7bit" 0 0'
 
 
@@ -42,7 +41,7 @@ async def _part(content: Content, part: blob_pb2.BodyPart, extended: bool, rev2:
         *map(_text, kind),
         _parameters([*part.parameters, *_default(part)]),
         nil_or(f"<{part.content_id}>".encode() if part.content_id else b""),
-        _nil_or(_encode_words(part.description)),
+        _nil_or(encode_words(part.description)),
         _text(part.encoding),
         b"%d" % part.body_size_bytes,
     ]
@@ -67,18 +66,6 @@ async def _count_lines(content: Content, part: blob_pb2.BodyPart) -> int:
     return lines + (last_byte != b"\n")
 
 
-def _is_plain(text: str) -> bool:
-    return text.isascii() and text.replace("\t", " ").isprintable()
-
-
-def _encode_words(text: str) -> str:
-    """Encode text that the store has decoded, since clients expect a header value (RFC 2047)."""
-    if _is_plain(text):
-        return text
-    pieces = (text[at : at + _WORD_CHARS].encode() for at in range(0, len(text), _WORD_CHARS))
-    return " ".join(f"=?utf-8?b?{b64encode(piece).decode()}?=" for piece in pieces)
-
-
 def _default(part: blob_pb2.BodyPart) -> Sequence[blob_pb2.Parameter]:
     if part.type != "text" or any(each.name == "charset" for each in part.parameters):
         return ()
@@ -101,7 +88,7 @@ def _parameters(parameters: Iterable[blob_pb2.Parameter]) -> bytes:
 
 def _in_ascii(parameter: blob_pb2.Parameter) -> tuple[str, str]:
     """The store has decoded it; clients expect it as a header has it (RFC 2231)."""
-    if _is_plain(parameter.value):
+    if is_plain_ascii(parameter.value):
         return parameter.name, parameter.value
     return f"{parameter.name}*", f"utf-8''{quote(parameter.value, safe='')}"
 

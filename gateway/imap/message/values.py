@@ -11,8 +11,9 @@ from mailraft.gateway.imap.mailbox import flags
 from mailraft.gateway.imap.message.content import Content
 from mailraft.gateway.imap.message.envelope import paced_envelope
 from mailraft.gateway.imap.message.structure import body_structure
-from mailraft.mime.folding import folded_field
+from mailraft.mime.dates import MONTH_ABBREVIATIONS
 from mailraft.v1 import message_pb2
+from mailraft.wire.derived_text import folded_field
 
 SIZE = "RFC822.SIZE"
 SEARCHED = ("SUBJECT", "FROM", "TO", "CC", "BCC")
@@ -24,7 +25,6 @@ REV2_NAMES = {"BODY": "BODY/rev2", "BODYSTRUCTURE": "BODYSTRUCTURE/rev2"}
 
 _PREVIEW_CHARS = 200  # RFC 8970 section 3.3
 _FIRST_S, _LAST_S = -62_135_596_800, 253_402_300_799  # years have four digits
-_MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 
 _OfRecord = Callable[[message_pb2.Message, message_pb2.Membership], bytes]
 
@@ -32,7 +32,8 @@ _OfRecord = Callable[[message_pb2.Message, message_pb2.Membership], bytes]
 def _date_time(time_ms: int) -> bytes:
     """In quotes, in UTC."""
     at = datetime.fromtimestamp(min(max(time_ms // 1000, _FIRST_S), _LAST_S), UTC)
-    return f'"{at.day:02}-{_MONTHS[at.month - 1]}-{at.year:04} {at:%H:%M:%S} +0000"'.encode()
+    month = MONTH_ABBREVIATIONS[at.month - 1]
+    return f'"{at.day:02}-{month}-{at.year:04} {at:%H:%M:%S} +0000"'.encode()
 
 
 def _searched(name: str) -> _OfRecord:

@@ -13,13 +13,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.mime.folding import containing, folded_field, header_texts
+from mailraft.mime.folding import containing
+from mailraft.mime.message_text import SearchableText
 from mailraft.node.mailstore.errors import Refused, bad_field, mailbox_not_found
 from mailraft.v1 import error_pb2, message_pb2, search_pb2
 from mailraft.wire import tokens
+from mailraft.wire.derived_text import folded_field, header_texts
 
 LEVELS_MAX = 16
 NODES_MAX = 256
@@ -34,14 +35,6 @@ _TEXT_FIELDS = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Text:
-    """The searchable text of a message, decoded and case-folded."""
-
-    fields: Sequence[tuple[str, str]]  # The header fields, as pairs of lower-case name and value.
-    body: str
-
-
 class Candidate:
     """A message that is being tested against a filter.
 
@@ -51,7 +44,9 @@ class Candidate:
 
     __slots__ = ("_derived", "_folded", "record", "text")
 
-    def __init__(self, record: record_pb2.MessageRecord, text: Text | None = None) -> None:
+    def __init__(
+        self, record: record_pb2.MessageRecord, text: SearchableText | None = None
+    ) -> None:
         self.record, self.text = record, text
         self._derived: message_pb2.Derived | None = None
         self._folded: dict[str, str | None] = {}
@@ -274,7 +269,7 @@ def _first(decides: bool, tests: Sequence[Test]) -> Test:
     return test
 
 
-def _in_text(says: Callable[[Text], bool]) -> Test:
+def _in_text(says: Callable[[SearchableText], bool]) -> Test:
     return lambda each: None if each.text is None else says(each.text)
 
 

@@ -18,9 +18,7 @@ no other match of its thread comes before it (threads.py).
 from __future__ import annotations
 
 import enum
-import re
 import struct
-import unicodedata
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import nsmallest
@@ -29,12 +27,14 @@ from operator import itemgetter
 from typing import Any
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.mime.folding import address_text
+from mailraft.mime import subjects
+from mailraft.mime.collation import casefold_key
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries, search_walks
 from mailraft.node.mailstore.queries.filters import Candidate, Test, unsupported
 from mailraft.node.mailstore.queries.threads import Collapse, Threads
+from mailraft.wire.derived_text import address_text
 
 EXAMINED_MAX = 2_000  # messages that a walked page looks at
 SORTED_MAX = 10_000  # messages in scope of a sorted search
@@ -45,12 +45,9 @@ SORT_TEXT_MAX_BYTES = 128
 _NUMBER = struct.Struct(">Q")
 _BIAS = 1 << 63
 _INVERTED = bytes(255 - byte for byte in range(256))
-# RFC 5256 section 2.1: prefixes and suffixes that do not count.
-_REPLY = re.compile(r"(?:\[[^\]]*\]\s*)*(?:re|fwd?)\s*(?:\[[^\]]*\]\s*)?:\s*|\[[^\]]*\]\s*(?=\S)")
-_FORWARDED = re.compile(r"\s*\(fwd\)\s*$")
-# Of a subject, and of what it may be rid of: each look is as long as the subject, and who sends a
-# mail chooses it.
-_SUBJECT_CHARS_MAX, _PREFIXES_MAX = 256, 16
+_SUBJECT_CHARS_MAX = (
+    256  # Only this much of a subject is read, because the sender chooses its length.
+)
 
 
 class Property(enum.IntEnum):
@@ -318,24 +315,10 @@ def _value(candidate: Candidate, wanted: Property, mailbox: int) -> int | str:
             envelope = candidate.derived.envelope
             addresses = envelope.from_addrs if wanted is Property.FROM else envelope.to_addrs
             first = next(iter(addresses), None)
-            return "" if first is None else _collated(first.name or address_text(first))
-
-
-def _collated(text: str) -> str:
-    """As texts sort (RFC 5051): words with accents behind those without."""
-    return unicodedata.normalize("NFKD", text).casefold()
+            return "" if first is None else casefold_key(first.name or address_text(first))
 
 
 def base_subject(subject: str) -> str:
-    """Without what replying and forwarding puts around it (RFC 5256 section 2.1)."""
-    text = _collated(" ".join(subject[:_SUBJECT_CHARS_MAX].split()))
-    for _ in range(_PREFIXES_MAX):
-        before = text
-        text = _FORWARDED.sub("", text)
-        if match := _REPLY.match(text):
-            text = text[match.end() :]
-        if text.startswith("[fwd:") and text.endswith("]"):
-            text = text[5:-1].strip()
-        if text == before:
-            break
-    return text
+    """Return the sort key of a subject: its case-folded base subject (RFC 5256 section 2.1)."""
+    # Folding comes first, so that a prefix in full-width characters is also removed.
+    return subjects.base_subject(casefold_key(" ".join(subject[:_SUBJECT_CHARS_MAX].split())))[0]

@@ -1,1 +1,1 @@
-"""Reads what mail says: header fields, addresses, MIME parts, text. Lenient, never raises."""
+"""Builds the protobuf records of a message from the results of the parsers in mailraft.mime."""

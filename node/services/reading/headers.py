@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
-
+from mailraft.mime.line_ends import crlf_size
+from mailraft.mime.raw_fields import find_empty_line
 from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import Call
-from mailraft.node.services.reading import blob_source, line_ends
+from mailraft.node.services.reading import blob_source
 from mailraft.v1 import message_pb2
 from mailraft.wire import tokens
 
@@ -17,15 +17,11 @@ HEADER_MAX_BYTES = 64 * 1024
 PAGE_MESSAGES_MAX = 250
 PAGE_READ_MAX_BYTES = 16 * 1024 * 1024
 
-_EMPTY_LINE = re.compile(rb"\n\r?\n")
-
 
 def block_of(raw: bytes) -> bytes:
     """With its empty line. Empty where it is too long."""
-    if raw.startswith((b"\n", b"\r\n")):
-        return raw[: raw.index(b"\n") + 1]
-    if found := _EMPTY_LINE.search(raw, 0, HEADER_MAX_BYTES):
-        return raw[: found.end()]
+    if end := find_empty_line(raw, 0, HEADER_MAX_BYTES):
+        return raw[:end]
     return raw if len(raw) <= HEADER_MAX_BYTES else b""
 
 
@@ -54,4 +50,4 @@ class Headers:
         raw = await blob_source.opened(self._replica, first, self._call)
         message.header = block_of(raw)
         if len(raw) == row.size_bytes:
-            message.crlf_size_bytes = line_ends.crlf_size(raw)
+            message.crlf_size_bytes = crlf_size(raw)

@@ -6,13 +6,10 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from mailraft.mime.chunked_bytes import ChunkedBytes
+from mailraft.mime.line_ends import crlf_size
 from mailraft.v1 import blob_pb2 as pb
 
 PLACE_EVERY_BYTES = 64 * 1024
-
-
-def crlf_size(raw: bytes) -> int:
-    return len(raw) + raw.count(b"\n") - raw.count(b"\r\n")
 
 
 def crlf_places(raw: ChunkedBytes, root: pb.BodyPart) -> list[pb.CrlfPlace]:

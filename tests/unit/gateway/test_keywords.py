@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from tests.unit.cluster.test_importing import NAME, run
-from tests.unit.cluster.test_reading import deliver, write
+from tests.unit.cluster.migrate.test_importing import NAME, run
+from tests.unit.cluster.migrate.test_reading import deliver, write
 from tests.unit.node.services.test_node import ALICE
 
 from mailraft.client import AsyncClient

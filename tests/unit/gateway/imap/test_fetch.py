@@ -21,6 +21,7 @@ from mailraft.client import AsyncClient, errors
 from mailraft.client.aio import bodies
 from mailraft.gateway.imap.grammar.output import Output
 from mailraft.gateway.imap.message import content, decoded, envelope, header_fields
+from mailraft.mime.raw_fields import select_fields
 from mailraft.mime.transfer_streams import DECODERS
 
 MIB = 1024 * 1024
@@ -274,7 +275,7 @@ async def test_the_field_index_agrees_with_a_scan() -> None:
     await index.build({b"a", b"b", b"z"})
     for names in ({b"a"}, {b"a", b"b"}, {b"z"}):
         for negate in (False, True):
-            expected = header_fields.select_fields(header, names, negate)
+            expected = select_fields(header, names, negate)
             assert await index.select(names, negate) == expected
 
 

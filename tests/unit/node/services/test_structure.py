@@ -14,6 +14,7 @@ from tests.unit.node.services.test_upload import chunks, header, send
 
 from mailraft.cluster.migrate.corpus import Corpus, default_path
 from mailraft.mime.chunked_bytes import ChunkedBytes
+from mailraft.mime.parts import PARTS_MAX
 from mailraft.node.services.mime import parts as mime
 from mailraft.node.services.reading import structure
 from mailraft.v1 import blob_pb2, delivery_pb2
@@ -54,7 +55,7 @@ def flat_stdlib(message: email.message.Message) -> Iterator[email.message.Messag
 def check_places(raw: bytes, told: mime.Structure) -> None:
     """Every part lies within its parent, behind the one before it, body behind header."""
     parts = list(flat(told.root))
-    assert len(parts) <= mime.PARTS_MAX
+    assert len(parts) <= PARTS_MAX
     assert (
         parts[0].header_offset_bytes,
         parts[0].body_offset_bytes + parts[0].body_size_bytes,

@@ -7,7 +7,6 @@ from tests.unit.node.services.test_upload import chunks, send
 from tests.unit.node.services.test_upload import header as upload_header
 
 from mailraft.mime import message_text
-from mailraft.node.mailstore.queries import filters
 from mailraft.node.services.reading import search
 from mailraft.node.services.writing import uploads
 from mailraft.v1 import delivery_pb2, search_pb2
@@ -94,7 +93,7 @@ async def test_a_page_reads_so_much(monkeypatch: pytest.MonkeyPatch) -> None:
         opened: list[int] = []
         real = message_text.text_of
 
-        def counted(raw: bytes) -> filters.Text:
+        def counted(raw: bytes) -> message_text.SearchableText:
             opened.append(len(raw))
             return real(raw)
 
@@ -159,7 +158,7 @@ async def test_all_stored_parts_of_a_large_message_are_searched(
     read: list[int] = []
     real = message_text.text_of
 
-    def noted(raw: bytes) -> filters.Text:
+    def noted(raw: bytes) -> message_text.SearchableText:
         read.append(len(raw))
         return real(raw)
 

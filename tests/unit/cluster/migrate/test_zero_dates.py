@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 import pytest
-from tests.unit.cluster.test_importing import client, run
+from tests.unit.cluster.migrate.test_importing import client, run
 from tests.unit.node.services.test_node import ALICE
 
 from mailraft.client import AsyncClient, NewMessage

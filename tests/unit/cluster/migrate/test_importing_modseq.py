@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from tests.unit.cluster.test_importing import client, run
-from tests.unit.cluster.test_importing_uids import fill, uids_of
+from tests.unit.cluster.migrate.test_importing import client, run
+from tests.unit.cluster.migrate.test_importing_uids import fill, uids_of
 from tests.unit.node.services.test_node import ALICE
 
 from mailraft.client import AsyncClient, errors

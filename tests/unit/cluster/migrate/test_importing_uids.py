@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import pytest
-from tests.unit.cluster.test_importing import NAME, client, run
-from tests.unit.cluster.test_mailfiles import interrupted
-from tests.unit.cluster.test_reading import boxed, deliver, mail, write
+from tests.unit.cluster.migrate.test_importing import NAME, client, run
+from tests.unit.cluster.migrate.test_mailfiles import interrupted
+from tests.unit.cluster.migrate.test_reading import boxed, deliver, mail, write
 from tests.unit.node.services.test_node import ALICE
 
 from mailraft.client import AsyncClient, MessageView, NewMessage, errors

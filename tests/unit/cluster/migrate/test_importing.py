@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.unit.cluster.test_mailfiles import (
+from tests.unit.cluster.migrate.test_mailfiles import (
     CAROL,
     Silent,
     client_of,
@@ -13,7 +13,7 @@ from tests.unit.cluster.test_mailfiles import (
     port_of,
     take_out,
 )
-from tests.unit.cluster.test_reading import ASCTIME, MAX, boxed, deliver, mail, write
+from tests.unit.cluster.migrate.test_reading import ASCTIME, MAX, boxed, deliver, mail, write
 from tests.unit.node.services.test_node import ALICE, BOB, running
 
 from mailraft.client import AsyncClient, MailboxRole

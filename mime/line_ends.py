@@ -1,0 +1,17 @@
+"""Conversion of bare LF to CRLF, which IMAP requires (RFC 9051 section 2.3.4)."""
+
+from __future__ import annotations
+
+
+def with_crlf(stored: bytes, before: bytes = b"") -> bytes:
+    """Return the bytes with a CR inserted before each bare LF.
+
+    To convert a message in chunks, pass the last byte of the previous chunk as `before`.
+    """
+    converted = stored.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
+    return converted[1:] if before == b"\r" and stored.startswith(b"\n") else converted
+
+
+def crlf_size(raw: bytes) -> int:
+    """Return the size that the bytes have after each bare LF is converted to CRLF."""
+    return len(raw) + raw.count(b"\n") - raw.count(b"\r\n")

@@ -1,0 +1,255 @@
+"""The MIME parts of a message with their places in its bytes (RFC 2045, 2046).
+
+For any bytes whatsoever: never fails, takes time in proportion to the size, and is bounded in
+parts, levels and text. What is malformed is read as most mail programs do: a part's header ends at
+the first line that is no header field; the end of an outer part ends what is open within; a
+multipart whose boundary never comes is one part of plain text. Line ends are CRLF, LF or CR.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+from mailraft.mime.chunked_bytes import ChunkedBytes
+from mailraft.mime.encoded_words import decoded
+from mailraft.mime.fields import (
+    HEADER_MAX_BYTES,
+    VALUE_MAX_CHARS,
+    boundary_of,
+    find_body,
+    header_fields,
+    parameters,
+    split_value,
+    text_of,
+)
+from mailraft.mime.multipart import split_multipart
+
+PARTS_MAX = 1_000
+LEVELS_MAX = 32
+# Text of all parts together: a reply holds it.
+TEXT_MAX_BYTES = 1024 * 1024
+
+_FIELDS = (
+    "content-type",
+    "content-disposition",
+    "content-transfer-encoding",
+    "content-id",
+    "content-description",
+    "content-language",
+    "content-location",
+    "content-md5",
+)
+# In which the end of a header is sought. One that is longer ends with the last.
+_HEADER_WINDOWS_BYTES = (4 * 1024, 64 * 1024, HEADER_MAX_BYTES)
+_ENCODINGS_IN_PLACE = ("7bit", "8bit", "binary")
+
+
+@dataclass(slots=True, eq=False)
+class MimePart:
+    """A message or one of its parts: its MIME fields and its byte offsets in the message.
+
+    `part_id` is the IMAP part number, which is empty for a multipart message itself. `parts` holds
+    the parts of a multipart, or the message inside a message/rfc822 part. Types, parameter names,
+    the encoding and the disposition are in lower case. Parameter values are decoded.
+    """
+
+    part_id: str = ""
+    type: str = "text"
+    subtype: str = "plain"
+    parameters: dict[str, str] = field(default_factory=dict)
+    encoding: str = "7bit"
+    disposition: str = ""
+    disposition_parameters: dict[str, str] = field(default_factory=dict)
+    content_id: str = ""
+    description: str = ""
+    languages: list[str] = field(default_factory=list)
+    location: str = ""
+    md5: str = ""
+    header_offset_bytes: int = 0
+    header_size_bytes: int = 0
+    body_offset_bytes: int = 0
+    body_size_bytes: int = 0
+    body_lines: int = 0
+    parts: list[MimePart] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class MimeTree:
+    """The parts of a message. `truncated` means that a limit cut off parts or field values."""
+
+    root: MimePart
+    truncated: bool
+
+
+NestedMessageHook = Callable[[MimePart, bytes, str], int]
+"""A callback for each attached message. It receives the message, its header and the fallback
+charset of that header. It returns how many bytes of text it keeps, which count towards
+TEXT_MAX_BYTES.
+"""
+
+
+def parse_parts(
+    raw: bytes | ChunkedBytes, on_nested_message: NestedMessageHook | None = None
+) -> MimeTree:
+    """Parse a message into its tree of MIME parts. The root's header is the message's header.
+
+    Pass ChunkedBytes for a message that is too large for memory. Its chunks are read once for each
+    level of nesting.
+    """
+    parser = _Parser(ChunkedBytes.of(raw) if isinstance(raw, bytes) else raw, on_nested_message)
+    root = MimePart()
+    parser.message(root, 0, len(raw), "", 1)
+    return MimeTree(root, parser.truncated)
+
+
+class _Parser:
+    def __init__(self, raw: ChunkedBytes, on_nested_message: NestedMessageHook | None) -> None:
+        self._raw, self._on_nested_message = raw, on_nested_message
+        self._parts = 0
+        self._text_bytes = 0
+        self._boundary = b""  # of the part whose header was read last
+        self._charset = ""  # the first that is named: of raw text in headers
+        self.truncated = False
+
+    def message(self, part: MimePart, start: int, end: int, prefix: str, level: int) -> None:
+        """A whole message between two places: the outermost, or one in a message/rfc822 part.
+
+        A multipart has no number of its own here; anything else is part 1 (RFC 9051, 6.4.5.1).
+        """
+        self._part(part, start, end, f"{prefix}1", level, ("text", "plain"))
+        if part.type == "multipart":
+            part.part_id = ""
+            self._children(part, prefix, level)
+
+    def _part(
+        self,
+        part: MimePart,
+        start: int,
+        end: int,
+        part_id: str,
+        level: int,
+        default: tuple[str, str],
+    ) -> None:
+        """Everything of a part but the parts of a multipart."""
+        self._parts += 1
+        part.part_id = part_id
+        body = self._header(part, start, end, default)
+        self._places(part, start, body, end)
+        holds_message = part.type == "message" and part.subtype in ("rfc822", "global")
+        if holds_message and part.encoding in _ENCODINGS_IN_PLACE and self._room(level):
+            inner = MimePart()
+            part.parts.append(inner)
+            self.message(inner, body, end, f"{part_id}.", level + 1)
+            if self._on_nested_message is not None:
+                header = self._raw.slice(body, inner.body_offset_bytes)
+                self._text_bytes += self._on_nested_message(inner, header, self._charset)
+
+    def _places(self, part: MimePart, start: int, body: int, end: int) -> None:
+        part.header_offset_bytes, part.header_size_bytes = start, body - start
+        part.body_offset_bytes, part.body_size_bytes = body, end - body
+        if part.type == "text" or (part.type == "message" and part.subtype in ("rfc822", "global")):
+            part.body_lines = self._raw.lines(body, end)
+
+    def _children(self, part: MimePart, prefix: str, level: int) -> None:
+        boundary = self._boundary
+        default = ("message", "rfc822") if part.subtype == "digest" else ("text", "plain")
+        begin = part.body_offset_bytes
+        end = begin + part.body_size_bytes
+        for number, (first, last) in enumerate(self._between(boundary, begin, end), start=1):
+            if not self._room(level):
+                return
+            child = MimePart()
+            part.parts.append(child)
+            self._part(child, first, last, f"{prefix}{number}", level + 1, default)
+            if child.type == "multipart":
+                self._children(child, f"{prefix}{number}.", level + 1)
+        if not part.parts and self._room(level):  # IMAP has no multipart without parts
+            self._parts += 1
+            text = MimePart(f"{prefix}1", parameters={"charset": self._charset or "us-ascii"})
+            part.parts.append(text)
+            self._places(text, begin, begin, end)
+
+    def _room(self, level: int) -> bool:
+        if level < LEVELS_MAX and self._parts < PARTS_MAX and self._text_bytes < TEXT_MAX_BYTES:
+            return True
+        self.truncated = True
+        return False
+
+    def _between(self, boundary: bytes, begin: int, end: int) -> Iterator[tuple[int, int]]:
+        """What lies between the delimiter lines. The line end before one belongs to it (RFC 2046
+        section 5.1.1).
+        """
+        for first, last in split_multipart(self._raw, boundary, begin, end):
+            if last == end:
+                yield first, end
+            elif first < last:  # Two consecutive delimiter lines count as one.
+                yield first, self._before_line_end(first, last)
+
+    def _before_line_end(self, first: int, at: int) -> int:
+        if at > first and self._raw.byte(at - 1) == 0x0A:
+            at -= 1
+        return at - 1 if at > first and self._raw.byte(at - 1) == 0x0D else at
+
+    # ---- the header of a part
+
+    def _header(self, part: MimePart, start: int, end: int, default: tuple[str, str]) -> int:
+        """Reads the fields; where the body begins, behind the empty line."""
+        block, blank = self._header_block(start, end)
+        header = header_fields(block, _FIELDS)
+        self.truncated |= not header.whole
+        part.type, part.subtype = default
+        part.encoding, self._boundary = "7bit", b""
+        for name in _FIELDS:
+            if name in header.fields:
+                self._field(part, name, header.fields[name][0])
+        if (part.type, part.subtype) == ("text", "plain"):
+            part.parameters.setdefault("charset", "us-ascii")  # RFC 2045 section 5.2
+        return start + len(block) + blank
+
+    def _header_block(self, start: int, end: int) -> tuple[bytes, int]:
+        """The lines of the fields, and how long the empty line behind them is."""
+        window, offsets = b"", None
+        for size in _HEADER_WINDOWS_BYTES:
+            window = self._raw.slice(start, min(end, start + size))
+            if offsets := find_body(window, is_complete=start + len(window) == end):
+                break
+        else:
+            self.truncated = True
+            offsets = find_body(window, is_complete=True)
+        assert offsets is not None
+        fields_end, body = offsets
+        return window[:fields_end], body - fields_end
+
+    def _field(self, part: MimePart, name: str, value: str) -> None:
+        if len(value) > VALUE_MAX_CHARS:
+            value, self.truncated = value[:VALUE_MAX_CHARS], True
+        match name:
+            case "content-type":
+                kind, rest = split_value(value)
+                main, _, sub = kind.partition("/")
+                if main and sub and "/" not in sub:
+                    part.type, part.subtype = main, sub
+                else:
+                    part.type, part.subtype = "text", "plain"
+                part.parameters = parameters(rest, self._charset)
+                self._charset = self._charset or part.parameters.get("charset", "")
+                if part.type == "multipart":
+                    self._boundary = boundary_of(rest)
+            case "content-disposition":
+                part.disposition, rest = split_value(value)
+                part.disposition_parameters = parameters(rest, self._charset)
+            case "content-transfer-encoding":
+                part.encoding = split_value(value)[0] or "7bit"
+            case "content-id":
+                part.content_id = text_of(value).strip("<> \t")
+            case "content-description":
+                part.description = decoded(text_of(value, self._charset))
+            case "content-language":
+                tags = [tag.strip() for tag in text_of(value).split(",")]
+                part.languages.extend(tag for tag in tags[:32] if tag)
+            case "content-location":
+                part.location = text_of(value)
+            case _:
+                part.md5 = text_of(value)
+        self._text_bytes += len(value)

@@ -1,0 +1,53 @@
+"""Header field values of a Derived record, in the form that nodes and gateways search."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from mailraft.mime import folding
+from mailraft.v1 import message_pb2
+
+# Folded text has no capital letter, so nothing is found across two values.
+_BETWEEN = " A "
+
+_ADDRESSES = {
+    "from": "from_addrs",
+    "sender": "sender_addrs",
+    "reply-to": "reply_to_addrs",
+    "to": "to_addrs",
+    "cc": "cc_addrs",
+    "bcc": "bcc_addrs",
+}
+
+
+def folded_field(derived: message_pb2.Derived, name: str) -> str | None:
+    """All values of a header field that Derived has, for comparisons; None: it has none."""
+    values = header_texts(derived, name)
+    return _BETWEEN.join(map(folding.folded, values)) if values else None
+
+
+def header_texts(derived: message_pb2.Derived, name: str) -> list[str] | None:
+    """The values of a header field as far as Derived has them; None: it never has this field."""
+    envelope = derived.envelope
+    if name in _ADDRESSES:
+        return [address_text(each) for each in getattr(envelope, _ADDRESSES[name])]
+    match name:
+        case "subject":
+            found: Iterable[str] = [envelope.subject]
+        case "date":
+            found = [envelope.date]
+        case "message-id":
+            found = [f"<{envelope.message_id}>"] if envelope.message_id else []
+        case "in-reply-to":
+            found = [f"<{each}>" for each in envelope.in_reply_to]
+        case "references":
+            found = [f"<{each}>" for each in derived.references]
+        case _:
+            return None
+    return [each for each in found if each]
+
+
+def address_text(address: message_pb2.Address) -> str:
+    """As it stands in a header: name <mailbox@host>."""
+    plain = f"{address.mailbox}@{address.host}" if address.host else address.mailbox
+    return f"{address.name} <{plain}>" if address.name and plain else address.name or plain
