@@ -1,9 +1,11 @@
-"""Named places where a test makes a process die, wait or fail. Off unless the environment says so.
+"""Failpoints: named points in the code where a test can kill, delay or fail the process.
 
-    MAILRAFT_FAILPOINTS="snapshot.before_flip=kill;journal.before_sync=sleep:0.5@3"
+Failpoints are disabled unless an environment variable arms them:
 
-`@n` means the n-th time only, else every time. An armed place acts; one that is not armed costs a
-dictionary lookup and decides nothing.
+   MAILRAFT_FAILPOINTS="snapshot.before_flip=kill;journal.before_sync=sleep:0.5@3"
+
+With `@n` the action runs only on the n-th hit; without it, on every hit. A failpoint that is not
+armed costs one dictionary lookup and has no effect.
 """
 
 from __future__ import annotations
@@ -39,14 +41,14 @@ NAMES: Final = (
 
 
 class FailpointError(OSError):
-    """What an armed place raises: an I/O error, as a disk or a socket would."""
+    """The I/O error that an armed failpoint raises to imitate a failing disk or socket."""
 
 
 @dataclass(slots=True)
 class _Action:
     what: str
     seconds: float = 0.0
-    on_hit: int = 0  # 0: on every one
+    on_hit: int = 0  # 0 means that the action runs on every hit.
     hits: int = 0
 
     def run(self, name: str) -> None:
@@ -66,14 +68,18 @@ _armed: dict[str, _Action] = {}
 
 
 def hit(name: str) -> None:
-    """Pass the place `name`."""
+    """Run the action of the failpoint `name` if that failpoint is armed."""
     action = _armed.get(name)
     if action is not None:
         action.run(name)
 
 
 def arm(specification: str) -> None:
-    """Arm exactly what it says, as in VARIABLE. Raises ValueError, before anything is armed."""
+    """Arm exactly the failpoints in `specification`, and disarm all others.
+
+    The syntax is that of MAILRAFT_FAILPOINTS. An invalid specification raises ValueError before
+    anything is armed.
+    """
     armed = dict(_parse(part) for part in specification.split(";") if part.strip())
     _armed.clear()
     _armed.update(armed)
@@ -84,9 +90,11 @@ def _parse(part: str) -> tuple[str, _Action]:
     action, _, on_hit = rest.partition("@")
     what, _, seconds = action.partition(":")
     if name not in NAMES:
-        raise ValueError(f"{VARIABLE}: {name!r} is no failpoint; there are {', '.join(NAMES)}")
+        raise ValueError(
+            f"{VARIABLE}: unknown failpoint {name!r}; valid names are {', '.join(NAMES)}"
+        )
     if not equals or what not in {"kill", "sleep", "error"}:
-        raise ValueError(f"{VARIABLE}: {name} is followed by =kill, =sleep:SECONDS or =error")
+        raise ValueError(f"{VARIABLE}: {name} must be followed by =kill, =sleep:SECONDS or =error")
     return name, _Action(what, float(seconds or 0), int(on_hit or 0))
 
 

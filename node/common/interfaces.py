@@ -1,9 +1,11 @@
-"""The data types and protocols that the rooms of a node share. Imports none of them.
+"""The data types and protocols that the packages of a node share.
 
-engine      keeps logs and state on disk, and hands out views of them
-consensus   decides the order of entries; sans I/O
-mailstore   a StateMachine: turns committed entries into effects and replies
-replica     joins the three for one replica; runtime carries out their I/O
+This module imports none of those packages, which are:
+
+- `engine` stores logs and state on disk, and provides views of them.
+- `consensus` decides the order of log entries, without doing any I/O.
+- `mailstore` is a StateMachine that turns committed entries into effects and replies.
+- `replica` combines these three for one replica, and `runtime` performs their I/O.
 """
 
 from __future__ import annotations
@@ -13,14 +15,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-GroupId = int  # a shard's number
-META_GROUP: GroupId = 0  # keeps the cluster map; mail shards count from 1
-MAP_FILE = "cluster-map.json"  # a node's copy of the map, in its folder
-ReplicaId = int  # node number << 32 | incarnation; 0 names nobody
+GroupId = int  # The number of a shard, which is one Raft group.
+META_GROUP: GroupId = 0  # Stores the cluster map. Mail shards are numbered from 1.
+MAP_FILE = "cluster-map.json"  # A node's copy of the cluster map, in its data directory.
+ReplicaId = int  # node number << 32 | incarnation; 0 means no replica.
 
 
 def replica_id(node: int, incarnation: int) -> ReplicaId:
-    """The id of one life of a replica, never reused: an old vote cannot count for a new one."""
+    """Return the id of one incarnation of a replica on a node.
+
+    Ids are never reused, so a vote of an old incarnation cannot count for a new one.
+    """
     return node << 32 | incarnation
 
 
@@ -29,7 +34,7 @@ def node_of(replica: ReplicaId) -> int:
 
 
 class EntryKind(enum.IntEnum):
-    """As mailraft.internal.v1.EntryKind."""
+    """The kind of a log entry. The values match mailraft.internal.v1.EntryKind."""
 
     NOOP = 1
     COMMAND = 2
@@ -38,7 +43,7 @@ class EntryKind(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One entry of a group's log. `bodies` are packed message bodies, in ordinal order."""
+    """One entry of a group's Raft log. `bodies` holds encoded message bodies in ordinal order."""
 
     index: int
     term: int
@@ -52,16 +57,19 @@ class Entry:
 
     @property
     def skeleton_bytes(self) -> int:
-        """Without bodies: what compaction of the log gives back."""
+        """The size of the entry without its message bodies, which is what log compaction frees."""
         return ENTRY_OVERHEAD_BYTES + len(self.payload)
 
 
-ENTRY_OVERHEAD_BYTES = 64  # keys, framing and checksums, for limits that count bytes
+ENTRY_OVERHEAD_BYTES = 64  # Keys, framing and checksums, for limits that count bytes.
 
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """Raft figure 2: what must be on disk before anything that rests on it is said."""
+    """The persistent Raft state: the current term and the vote (Raft figure 2).
+
+    It must be durable before any message that depends on it is sent.
+    """
 
     term: int = 0
     voted_for: ReplicaId = 0
@@ -69,7 +77,10 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Members of a group. Sorted, so that every process walks them in one order."""
+    """The voters and learners of a Raft group.
+
+    Both tuples are sorted, so that every process iterates over them in the same order.
+    """
 
     version: int
     voters: tuple[ReplicaId, ...]
@@ -78,14 +89,14 @@ class Configuration:
 
 @dataclass(frozen=True, slots=True)
 class LogBase:
-    """The position before the first entry that is kept, and the configuration in force there."""
+    """The position just before the first retained log entry, and the configuration there."""
 
     index: int
     term: int
     configuration: Configuration
 
 
-# ---- consensus -> engine: writes, carried out in order, unsynced -------------------------------
+# ---- consensus -> engine: writes, executed in order and without fsync ----------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +107,7 @@ class AppendEntries:
 
 @dataclass(frozen=True, slots=True)
 class TruncateLog:
-    """Remove every entry (and its bodies) at or above from_index."""
+    """A write that removes every log entry at or above `from_index`, including its bodies."""
 
     group: GroupId
     from_index: int
@@ -110,7 +121,10 @@ class SaveHardState:
 
 @dataclass(frozen=True, slots=True)
 class CompactLog:
-    """Move the start of the log up to `base`, which was applied; bodies in use stay."""
+    """A write that moves the start of the log up to `base`, an entry that is already applied.
+
+    Message bodies that the state still refers to are kept.
+    """
 
     group: GroupId
     base: LogBase
@@ -118,10 +132,11 @@ class CompactLog:
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshot:
-    """Make a generation that was received whole the live one; the log begins, empty, behind it.
+    """A write that makes a completely received snapshot generation the replica's live state.
 
-    `base` is the last entry whose effects are in it, `digest` over all effects up to there.
-    `anew`: an operator has the replica go on with a copy that was kept, whatever it has itself.
+    The log restarts empty after `base`, the last entry whose effects the snapshot contains.
+    `digest` covers all effects up to that entry. `overwrite` is set when an operator recovers the
+    replica from a kept copy, which then replaces the state however far the replica has advanced.
     """
 
     group: GroupId
@@ -133,15 +148,19 @@ class InstallSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class EndAmnesia:
-    """This replica knows again all that it may ever have promised: it votes and counts."""
+    """A write that ends rejoining: the replica may vote again, and counts towards quorums.
+
+    It is issued once the replica has recovered everything that it could have promised before.
+    """
 
     group: GroupId
 
 
 @dataclass(frozen=True, slots=True)
 class Succeed:
-    """This replica goes on under another id, and owes nothing that the one before promised. All of
-    its log is applied and leaves it: the log begins, empty, behind `base`.
+    """A write that gives a replica a new id, which is not bound by the old id's promises.
+
+    The whole log has been applied and is discarded. The log restarts empty after `base`.
     """
 
     group: GroupId
@@ -154,7 +173,7 @@ LogWrite = AppendEntries | TruncateLog | SaveHardState | CompactLog | InstallSna
 
 @dataclass(frozen=True, slots=True)
 class StoredLog:
-    """What a replica finds on its disk when it starts."""
+    """The persistent Raft state and log boundaries that a replica loads from disk at startup."""
 
     replica: ReplicaId
     base: LogBase
@@ -162,66 +181,72 @@ class StoredLog:
     last_index: int
     last_term: int
     applied_index: int
-    log_bytes: int = 0  # about: what the log takes without bodies
-    amnesic: bool = False  # began with an empty disk: may have promised what it does not know
-    lost: bool = False  # amnesic, and its disk was not empty before
-    # (index, configuration) of each CONFIGURATION entry above the base, ascending.
+    log_bytes: int = 0  # The approximate size of the log, without message bodies.
+    amnesic: bool = False  # Started on an empty disk, so it may have forgotten earlier promises.
+    lost: bool = False  # Rejoining, and known to have held data before.
+    # The index and configuration of each CONFIGURATION entry above the base, in ascending order.
     configurations: tuple[tuple[int, Configuration], ...] = ()
-    # A snapshot under a generation up to this one was begun for an earlier life of the replica.
+    # A snapshot with this generation number or a lower one was started for an earlier incarnation.
     burnt_generation: int = 0
 
 
 class LogReader(Protocol):
-    """Reads one group's log. Indexes outside [base.index + 1, last_index] answer nothing."""
+    """Reads one group's log. Indexes outside [base.index + 1, last_index] return no entries."""
 
     def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
-        """Entries first..last in order, cut after the one that passes max_bytes (at least one).
+        """Return the entries from `first` to `last` in order, limited to about `max_bytes`.
 
-        Raises LogCorruptError when a checksum does not match or an entry is missing.
+        The result ends with the entry that exceeds `max_bytes`, so it has at least one entry.
+        Raises LogCorruptError if a checksum does not match or an entry is missing.
         """
 
     def term(self, index: int) -> int | None:
-        """The term of one entry, without reading its bodies; None when it is not there."""
+        """Return the term of an entry without reading its bodies, or None if it is not stored."""
 
 
 class LogCorruptError(Exception):
-    """A stored entry is damaged or missing: this replica must step aside, never guess."""
+    """A stored log entry is corrupt or missing, so the replica must be quarantined."""
 
 
-# ---- mailstore <-> engine: views and effects ----------------------------------------------------
+# ---- mailstore <-> engine: views and effects -----------------------------------------------------
 
 
 class View(Protocol):
-    """A shard's state as keys and values, keys relative to (shard, generation).
+    """Read access to a shard's state as keys and values.
 
-    Reads see every write made before them; a scan is pinned to the moment it starts.
+    Keys are relative to the shard and its generation. A read sees every earlier write, and a scan
+    sees the state as it was when the scan started.
     """
 
     def get(self, key: bytes) -> bytes | None: ...
 
     def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
-        """As get for each, in order, at about half the cost."""
+        """Return the value of each key in order, at about half the cost of separate `get` calls."""
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Pairs with start <= key < end, ascending, or descending when reverse.
+        """Yield the pairs with start <= key < end, in ascending order unless `reverse` is set.
 
-        Raises engine.CorruptionError instead of ending early on damaged data.
+        Corrupt data raises engine.CorruptionError; the scan never silently ends early.
         """
 
 
 class LiveView(View, Protocol):
-    """The view of a replica, which changes with each entry that is applied."""
+    """A view of a replica's current state, which changes with each applied entry."""
 
     def pin(self) -> View:
-        """The state as it is now, whatever is written later. Hold it for one call at most."""
+        """Return a view of the current state that later writes do not affect.
+
+        Hold the result for one RPC at most.
+        """
 
 
-# Not frozen: that takes twice as long to make, and a delivery makes fourteen on each replica.
+# This class is not frozen, because a frozen dataclass takes twice as long to construct and one
+# delivery creates fourteen of these objects on each replica.
 @dataclass(slots=True, unsafe_hash=True)
 class Put:
-    """Treat it as immutable."""
+    """An effect that stores `value` under `key`. Treat instances as immutable."""
 
     key: bytes
     value: bytes
@@ -234,7 +259,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class DeleteRange:
-    """Remove start <= key < end."""
+    """An effect that removes every key with start <= key < end."""
 
     start: bytes
     end: bytes
@@ -242,7 +267,7 @@ class DeleteRange:
 
 @dataclass(frozen=True, slots=True)
 class DeleteBody:
-    """Remove the body that log entry `index` carried as its `ordinal`-th. Nothing refers to it."""
+    """An effect that removes an unreferenced message body: number `ordinal` of entry `index`."""
 
     index: int
     ordinal: int
@@ -253,12 +278,15 @@ Effect = Put | Delete | DeleteRange | DeleteBody
 
 @dataclass(slots=True)
 class Rows:
-    """Effects that only put and delete single keys, each once, without an object for each."""
+    """A compact set of effects that only put or delete single keys, each key at most once.
+
+    This form avoids creating one object per effect.
+    """
 
     put: dict[bytes, bytes]
     deleted: list[bytes]
-    account_keys: list[bytes]  # those of `put` that are records of accounts
-    digest_input: bytes  # all of it, as engine.files.checksum.chain_digest covers it
+    account_keys: list[bytes]  # The keys in `put` that hold account records.
+    digest_input: bytes  # All effects, encoded as engine.files.checksum.chain_digest hashes them.
 
     def __iter__(self) -> Iterator[Effect]:
         for key in sorted((*self.put, *self.deleted)):
@@ -273,8 +301,10 @@ Effects = tuple[Effect, ...] | Rows
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """What one entry did: effects to write in one batch with the new applied index, and an
-    answer per command, in the order of the batch (opaque to the shard).
+    """The result of applying one log entry.
+
+    `effects` are written in one batch together with the new applied index. `replies` holds one
+    reply per command, in the order of the commands; the replica does not interpret them.
     """
 
     effects: Effects
@@ -282,20 +312,21 @@ class Applied:
 
 
 class StateMachine(Protocol):
-    """Deterministic: the same entries give the same effects on every replica.
+    """A deterministic state machine: equal entries produce equal effects on every replica.
 
-    No clock, no randomness, no I/O but the view. An exception stops the replica.
+    An implementation must not use a clock, randomness, or any I/O other than the view. An exception
+    stops the replica.
     """
 
     def apply(self, view: View, entry: Entry) -> Applied: ...
 
     def encode(self, commands: Sequence[Proposal]) -> tuple[bytes, tuple[bytes, ...]]:
-        """One entry's payload and bodies for proposals that travel together."""
+        """Encode a batch of proposals as the payload and the bodies of one log entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """One command on its way into the log; the command is the state machine's own type."""
+    """A command that is to be appended to the log. The state machine defines the command's type."""
 
     command: object
     bodies: tuple[bytes, ...] = field(default=())
@@ -308,12 +339,12 @@ class Proposal:
 PROPOSAL_OVERHEAD_BYTES = 512
 
 
-# ---- apply -> engine ---------------------------------------------------------------------------
+# ---- apply -> engine -----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class ApplyWrite:
-    """The effects of one entry; the engine puts the applied index into the same batch."""
+    """A write of one entry's effects. The engine adds the applied index to the same batch."""
 
     group: GroupId
     index: int
@@ -324,29 +355,35 @@ class ApplyWrite:
 Write = LogWrite | ApplyWrite | Succeed
 
 
-# ---- shard -> consensus ------------------------------------------------------------------------
+# ---- replica -> consensus ------------------------------------------------------------------------
 
 
 class Standing(Protocol):
-    """What a replica may ask of its group's consensus."""
+    """The information that a replica can query from the Raft state of its group."""
 
     def leader_heard_s(self) -> float:
-        """When the leader was last heard, on the node's clock."""
+        """Return the time, on the node's monotonic clock, of the last contact with the leader."""
 
     def in_contact(self) -> frozenset[ReplicaId]:
-        """On the leader: the voters that were heard lately, itself included; empty elsewhere."""
+        """Return the voters that responded recently, including the leader itself.
+
+        The result is empty unless this replica is the leader.
+        """
 
     def durable(self) -> Mapping[ReplicaId, int]:
-        """On the leader: up to where each voter's log is on its disk; empty elsewhere."""
+        """Return the last log index that each voter has durably stored.
+
+        The result is empty unless this replica is the leader.
+        """
 
     def feature_level(self) -> int:
-        """What all nodes of the cluster understand: what needs more is not proposed."""
+        """Return the cluster's feature level. Commands that need a higher one are not proposed."""
 
     def watch_disks(self) -> None:
-        """Call `Replica.on_durable` after each turn, until it answers False."""
+        """Have `Replica.on_durable` called after each Raft step until it returns False."""
 
 
-# ---- the cluster, as a node may see it -----------------------------------------------------------
+# ---- a node's view of the cluster ----------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,7 +396,7 @@ class Peer:
 
 
 class ClusterView(Protocol):
-    """What a node knows of its cluster, handed in by the composition root."""
+    """The information that a node has about its cluster, injected by the composition root."""
 
     @property
     def cluster_id(self) -> str: ...
@@ -372,32 +409,33 @@ class ClusterView(Protocol):
 
     @property
     def feature_level(self) -> int:
-        """What every node of the cluster understands, as far as is known here. It never falls."""
+        """The highest feature level that all nodes are known to support. It never decreases."""
 
     def remember_level(self, level: int) -> None:
-        """A level that is stored in the folder of this node: the cluster has at least that."""
+        """Raise the known feature level to at least `level`, as read from the data directory."""
 
     def peers(self) -> Sequence[Peer]:
-        """Every node of the cluster, this one included, by ascending number."""
+        """Return all nodes of the cluster, including this one, ordered by node number."""
 
     def groups(self) -> Sequence[tuple[GroupId, Configuration]]:
-        """The groups that this node hosts a replica of."""
+        """Return the groups that have a replica on this node, each with its configuration."""
 
     def shard_of_slot(self, slot: int) -> GroupId: ...
 
     def configuration_version(self, group: GroupId) -> int:
-        """Of the members in the map; 0 for an unknown group."""
+        """Return a group's configuration version in the cluster map, or 0 if it is unknown."""
 
     def members(self, group: GroupId) -> Configuration | None:
-        """Of any group, by the map; None for an unknown one."""
+        """Return a group's configuration in the cluster map, or None if the group is unknown."""
 
     def is_new(self, replica: ReplicaId) -> bool:
-        """Whether a replica here was placed since this folder last saw a map: it has promised
-        nothing yet. False where that is not known.
+        """Return whether a replica was placed here after this node last saved a cluster map.
+
+        Such a replica cannot have voted or acknowledged anything yet. Returns False when in doubt.
         """
 
     def adopted(self) -> None:
-        """Every group of the map is on disk here, and no other: remember the map."""
+        """Save the cluster map, now that exactly the groups that it assigns here are on disk."""
 
     async def wait_newer(self, epoch: int, timeout_s: float) -> None:
-        """Returns when the map's epoch is above this one, or when the time is up."""
+        """Wait until the cluster map's epoch exceeds `epoch`, or until the timeout expires."""

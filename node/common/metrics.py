@@ -8,63 +8,64 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-# From a fast NVMe flush to a disk that is about to lose its leaderships.
+# The buckets range from a fast NVMe flush to a disk so slow that its node loses leadership.
 FLUSH_BUCKETS_S = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
 
 
 class NodeMetrics:
-    """What is counted while a node runs."""
+    """The counters, gauges and histograms that a node's components update."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self.native_core = Gauge(
             "mailraft_native_core",
-            "1 if this node runs the native core, 0 if Python does all the work.",
+            "1 if this node uses the native core, 0 if it uses the Python implementation.",
             registry=registry,
         )
         self.flush_seconds = Histogram(
             "mailraft_flush_seconds",
-            "Time of one flush of the write-ahead log, seconds.",
+            "Duration of one flush of the write-ahead log, in seconds.",
             buckets=FLUSH_BUCKETS_S,
             registry=registry,
         )
         self.entries = Counter(
             "mailraft_proposals_total",
-            "Entries proposed here, by what became of them: appended, rejected, discarded.",
+            "Log entries proposed on this node, by outcome: appended, rejected or discarded.",
             ("shard", "outcome"),
             registry=registry,
         )
         self.leader_changes = Counter(
             "mailraft_leader_changes_total",
-            "Times that the leader of a shard changed, as its replica here saw it.",
+            "Leader changes of a shard, as observed by its replica on this node.",
             ("shard",),
             registry=registry,
         )
         self.snapshots = Counter(
             "mailraft_snapshots_arrived_total",
-            "Snapshots that arrived, by what became of them: installed, dropped.",
+            "Snapshots received by this node, by outcome: installed or dropped.",
             ("shard", "outcome"),
             registry=registry,
         )
         self.diverged = Gauge(
             "mailraft_shard_diverged_replicas",
-            "Replicas whose state was found to differ from that of their peers. Not 0: act.",
+            "Replicas whose state differs from that of their peers. Investigate any value above 0.",
             ("shard",),
             registry=registry,
         )
         self.compared_index = Gauge(
             "mailraft_shard_compared_index",
-            "The applied index at which the replica here was last compared with its peers.",
+            "The applied index at which the local replica was last compared with its peers.",
             ("shard",),
             registry=registry,
         )
         self.derived_again = Counter(
             "mailraft_derived_again_total",
-            "Stored messages whose envelope and preview were made anew here, by newer rules.",
+            "Stored messages whose envelope and preview this node recomputed with a newer parser.",
             registry=registry,
         )
         self.clock_skew = Gauge(
             "mailraft_clock_skew_seconds",
-            "How far this node's wall clock is ahead of those of its peers, or of the time that a "
-            "majority agreed on last. Past 300, or below -300, it leads nothing.",
+            "Seconds by which this node's wall clock is ahead of its peers' clocks, or of "
+            "the last time that a majority agreed on. Above 300 or below -300, the node "
+            "gives up leadership of all shards.",
             registry=registry,
         )

@@ -1,7 +1,7 @@
-"""Throttles background work: to a rate, and further while the event loop runs late.
+"""Limits the rate of background work, and lowers the rate while the event loop lags.
 
-Snapshots, backups and audits share a node's event loop and disk with the calls that it serves. How
-late the loop runs is what every caller waits on top, so it says when to step back.
+Snapshots, backups and audits share a node's event loop and disk with the RPCs that it serves. Event
+loop lag adds to the latency of every RPC, so it is the signal for slowing down.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from collections import deque
 from collections.abc import Callable
 
 LAG_PERIOD_S = 0.1
-LAG_SAMPLES = 50  # the worst of the last five seconds is reported
+LAG_SAMPLES = 50  # The metric reports the worst lag of the last five seconds.
 
-# What background work may take of a node at most, each kind of it.
+# The highest rate allowed for each kind of background work on a node.
 BYTES_PER_S = 64 * 1024 * 1024
-# Up to here nobody notices. Twice as late: half the rate, and so on.
+# Lag up to this value has no effect. Above it, the rate is inversely proportional to the lag.
 LATE_MS_FREE = 50.0
-# It goes on at this share of its rate however late the loop runs: what heals must end.
+# The rate never drops below this fraction, because repairs must finish even under load.
 SHARE_MIN = 1 / 16
 LATE_WITHIN_S = 1.0
 
 
 class LoopLag:
-    """How late the event loop runs: what every caller waits on top."""
+    """Measures how late the event loop runs, a delay that adds to the latency of every RPC."""
 
     def __init__(self) -> None:
         self._late_s: deque[float] = deque(maxlen=LAG_SAMPLES)
@@ -37,12 +37,12 @@ class LoopLag:
             self._late_s.append(time.monotonic() - self._due_s)
 
     def worst_within_ms(self, within_s: float) -> float:
-        """In the time that has just passed; what holds the loop up until now counts."""
+        """Return the worst lag of the last `within_s` seconds, including a stall in progress."""
         latest = list(self._late_s)[-1 - int(within_s / LAG_PERIOD_S) :]
         return max([*latest, time.monotonic() - self._due_s]) * 1000
 
     def lately_ms(self) -> float:
-        """As background work asks."""
+        """Return the worst lag of the last second, which is what throttles background work."""
         return self.worst_within_ms(LATE_WITHIN_S)
 
     @property
@@ -51,10 +51,10 @@ class LoopLag:
 
 
 class Throttle:
-    """Waits between the steps of background work.
+    """Sleeps between the steps of background work to limit its rate.
 
-    bytes_per_s: while the loop is on time; more than BYTES_PER_S, or 0, is taken as that.
-    late_ms: how late the loop runs now.
+    `bytes_per_s` is the rate while the event loop does not lag; 0 or a value above BYTES_PER_S
+    means BYTES_PER_S. `lag_ms` returns the current event loop lag.
     """
 
     def __init__(self, late_ms: Callable[[], float], bytes_per_s: int = 0) -> None:
@@ -63,10 +63,10 @@ class Throttle:
         self._due_s = 0.0
 
     async def spent(self, size_bytes: int, rows: int = 0, rows_per_s: int = 1) -> None:
-        """Wait for as long as it takes these bytes (or rows, if that is longer) at this rate."""
+        """Sleep as long as `size_bytes` or `rows` take at the current rate, whichever is longer."""
         share = max(SHARE_MIN, min(1.0, LATE_MS_FREE / max(self._late_ms(), 1.0)))
         takes_s = max(size_bytes / self._bytes_per_s, rows / rows_per_s) / share
         now = time.monotonic()
         self._due_s = max(self._due_s, now) + takes_s
-        # Also with nothing to wait for: others get their turn between two steps.
+        # Sleep even if the delay is zero, so that other tasks can run between two steps.
         await asyncio.sleep(self._due_s - now)

@@ -1,7 +1,8 @@
-"""Measures how long a log entry takes in each stage, from the call that waits for it to its answer.
+"""Measures how long a log entry spends in each stage, from the RPC's arrival to its response.
 
-Kept for every entry of a leader, at a few clock readings each, whatever travels in it: metrics and
-the slow log live on it, and traces make their spans of it afterwards.
+A leader records these times for every entry, at the cost of a few clock readings regardless of the
+entry's contents. Metrics and the slow log use them, and tracing builds its spans from them
+afterwards.
 """
 
 from __future__ import annotations
@@ -13,24 +14,28 @@ from mailraft.wire import tracing
 from mailraft.wire.server import observed
 
 QUEUE, FLUSH, REPLICATION, APPLY = STAGES = ("queue", "flush", "replication", "apply")
-# Entries whose flush is awaited; more than a node can have open. Past it the oldest is not timed.
+# This limit on entries that await a flush is higher than a node can reach. Beyond it, the flush of
+# the oldest entry is not timed.
 UNFLUSHED_MAX = 65_536
 
 
 @dataclass(slots=True)
 class EntryTimes:
-    """When an entry passed each stage here, on the node's clock. 0: not yet."""
+    """The times at which a log entry completed each stage, on the node's monotonic clock.
 
-    written_s: float = 0.0  # placed in the log and written, not synced
+    A value of 0 means that the stage is not complete yet.
+    """
+
+    written_s: float = 0.0  # Appended to the log and written, but not yet synced.
     flushed_s: float = 0.0
     committed_s: float = 0.0
     applied_s: float = 0.0
 
     def stages(self, since_s: float) -> list[tuple[str, float, float]]:
-        """(stage, from, to), one behind the other, of a command that came at since_s.
+        """Return consecutive (stage, start, end) tuples for a command that arrived at `since_s`.
 
-        A flush that ends after the majority has committed without it was not waited for longer
-        than that.
+        If a majority committed the entry before the local flush finished, the flush stage ends at
+        the commit, because nothing waited for the flush after that.
         """
         flushed_s = min(self.flushed_s or self.committed_s, self.committed_s)
         at = (since_s, self.written_s, flushed_s, self.committed_s, self.applied_s)
@@ -38,7 +43,7 @@ class EntryTimes:
 
 
 class Flushes:
-    """Entries that are written and not on disk yet."""
+    """Tracks log entries that are written but not yet durable, to time their flush."""
 
     def __init__(self) -> None:
         self._open: deque[tuple[int, EntryTimes]] = deque(maxlen=UNFLUSHED_MAX)
@@ -48,13 +53,13 @@ class Flushes:
         self._open.append((sequence, times))
 
     def flushed(self, durable: int, now_s: float) -> None:
-        """Everything up to this sequence number is on disk."""
+        """Record the flush time of all entries up to the write sequence number `durable`."""
         while self._open and self._open[0][0] <= durable:
             self._open.popleft()[1].flushed_s = now_s
 
 
 def answered(shard: int, since_s: float, times: EntryTimes, *, now_s: float) -> None:
-    """Tells the call that is served here, and its trace, what its entry took."""
+    """Report the stage durations of a log entry to the current RPC and to its trace."""
     stages = times.stages(since_s)
     call = observed.current()
     if call is not None:

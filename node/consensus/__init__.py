@@ -1,18 +1,23 @@
-"""Raft without I/O: Host.step(now, inbox, durable) -> Ready. docs/consensus.md is the guide.
+"""Raft without I/O: Host.step(now, inbox, durable) -> Ready.
 
-host.py         all groups of a node: events in, Ready out
-messages.py     what goes in and out
-group.py        one replica, composed of the parts below
-raft.py         its terms, role, log and commit index: pysyncobj, the only importer
-journal.py      the log as pysyncobj sees it: what the engine holds, plus this turn's writes
-election.py     who may vote, and when an election is worth holding
-replication.py  what followers take and acknowledge, what a leader sends and counts
-snapshots.py    where the log begins, and followers that need what lies before it
-compaction.py   when the log is cut, and where
-reads.py        linearizable reads that cost no log entry
-transfer.py     leadership handed over without losing a request
-membership.py   who is in the group: learners, promotion, removal
-amnesia.py      a voter whose disk may have been lost, and the proof that it may vote again
-heartbeat.py    one heartbeat per peer, for all groups
-frames.py       envelopes on their way out
+See docs/consensus.md.
+
+- host.py: all groups of a node; takes events and returns a Ready.
+- messages.py: the inputs and outputs of a host.
+- group.py: one replica, composed of the components below.
+- raft.py: term, role, log and commit index; the only module that imports pysyncobj.
+- journal.py: pysyncobj's view of the log, which is the stored log plus this step's writes.
+- election.py: pre-votes, votes and election timeouts.
+- replication.py: log replication, on the follower and on the leader.
+- snapshots.py: log compaction, and snapshots for followers that need compacted entries.
+- compaction.py: the policy that decides when and how far to compact the log.
+- reads.py: linearizable reads without a log entry (ReadIndex).
+- quorum_reads.py: the rule for QUORUM reads, which need no leader.
+- transfer.py: leadership transfer that loses no request.
+- membership.py: configuration changes, such as adding, promoting and removing a learner.
+- rejoin.py: a voter that may have lost its disk, and the proof that it can safely vote again.
+- forcing.py: forcing a new single-voter configuration after a majority is permanently lost.
+- heartbeat.py: one heartbeat per peer for all groups.
+- frames.py: queueing and batching of outgoing envelopes.
+- settings.py: timeouts and size limits.
 """

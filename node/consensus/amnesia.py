@@ -1,59 +1,66 @@
-"""A voter whose disk may have been lost promises nothing until it knows what it promised before.
+"""Lets a voter that may have lost its disk rejoin without breaking its earlier promises.
 
-A node that starts on an empty folder cannot tell a first start from a lost disk. If it had lived
-before, it may have voted in a term and acknowledged entries. Doing either again, or not knowing of
-it, elects two leaders or loses mail. So every replica is born *amnesic*: it takes entries and
-snapshots, but gives no vote or pre-vote, does not campaign, confirms no leader for reads, and its
-acknowledgements are marked and not counted. This module ends that.
+A node that starts on an empty data directory cannot distinguish a first start from a lost disk. If
+it ran before, it may have voted in a term and acknowledged entries. Voting again in that term, or
+forgetting those entries, can elect two leaders or lose mail. Every replica therefore starts in the
+*rejoining* state. It accepts entries and snapshots, but it grants no vote or pre-vote, does not
+campaign, and does not confirm a leader for reads. Its acknowledgements are marked, and the leader
+does not count them. This module decides when that state ends.
 
-Let R be the replica, n the number of voters, m a majority of them. R asks all other voters, in each
-life with a number of its own. Each answers once its term is on disk. A leader that is asked also
-forgets what R acknowledged to it, and from then on drops what still arrives of R's earlier
-connections. R waits until *all* others have answered, all under its own configuration C, and R's
-own term is at least each of theirs; call it t. It then spends its vote in t on itself. One of two
-things must hold.
+Let R be the replica, n the number of voters, and m the size of a majority. R queries all other
+voters, using a request number that is unique to this process run. Each voter replies once its term
+is durable. A leader that receives the query also forgets what R has acknowledged to it, and from
+then on drops messages that arrive on R's earlier connections. R waits until *all* other voters have
+replied, all replies carry R's own configuration C, and R's term is at least as high as each of
+theirs. Call R's term t. R then uses its vote in t for itself. One of two conditions must hold.
 
-A. *All other logs are empty*, and R's too. An entry that was committed with R's help was on m
-   disks, m - 1 of them others'. All those are empty, so either there never was one, or a majority
-   of disks is lost.
+A. *The logs of R and of all other voters are empty.* An entry that was committed with R's help was
+stored on m disks, m - 1 of which belong to other voters. All of those are empty, so either no such
+entry ever existed, or a majority of the disks is lost.
 
-B. *One of the others, L, leads in t; fewer than m voters (R included) are amnesic; L has proven to
-   R, in t, a log up to where L's ended when it answered; and R knows from it that C is committed.*
+B. *Another voter, L, is the leader of term t; fewer than m voters (including R) are rejoining; L
+has proven to R, in t, that R's log matches L's up to the index at which L's log ended when L
+replied; and R has learned from L that C is committed.*
 
-   1. Votes. Let R have voted before for X in a term u. X was in u when it asked, so it answered
-      with a term of u or more (or it has crashed since, and with it its candidacy). So u <= t, and
-      R votes only above t.
-   2. Terms. Let R have acknowledged anything to a leader X of a term u. X was elected by m voters,
-      fewer than m are amnesic, so one that remembers u has answered: u <= t. The same if R itself
-      led in u.
-   3. Entries of terms below t. If such an entry was committed, with R among its m holders, before L
-      was elected, L has it, as in Raft. If R had lost its disk by then, R gave no vote: the m that
-      elected L are among n - 1 others, of whom m - 1 held the entry; 2m - 1 > n - 1, so the two
-      sets meet, and L has it again. More amnesic voters take the same number from both sides. A
-      late acknowledgement cannot commit one afterwards: m voters are in t, and whoever counts it
-      would need one of them.
-   4. Entries of term t. R acknowledged them to L, whose log only grows in t: they are below where
-      it ended.
-   5. Members may have changed since R lost its disk, one voter at a time. Until now R counts as a
-      voter that crashed then: it has promised nothing since, and nobody counts it. So Raft's own
-      argument holds (thesis section 4.1): whoever was elected in a term u > t, with R's vote or as
-      its leader, has all that was committed in t or below, C too. Its electors were a majority of
-      C, or of a change after C, and one of them remembers u and has answered. Were C not committed,
-      they might be a majority of the configuration before C, whom nobody asks.
-      With an even number of voters that is not certain: a change may add one more, whose electors
-      were half of C and that voter. So where C came after R was born, it must have an odd number.
-   6. So R holds every entry that was or can be committed with its earlier help, knows a term above
-      all in which it promised something, and is again what Raft takes a voter to be.
+  1. Votes. Suppose that R voted for X in a term u. X was in term u when it requested the vote, so
+     its reply carries a term of at least u (or X has crashed since, which ended its candidacy).
+     Hence u <= t, and R votes only in terms above t.
+   2. Terms. Suppose that R acknowledged anything to X, the leader of a term u. X was elected by m
+      voters and fewer than m are rejoining, so a voter that remembers u has replied. Hence u <= t.
+      The same argument applies if R itself was the leader of u.
+   3. Entries of terms below t. If such an entry was committed before L was elected, with R among
+      the m voters that stored it, then L has the entry, as in ordinary Raft. If R had already lost
+      its disk at that election, R did not vote. The m voters that elected L are then among the n -
+      1 others, of which m - 1 stored the entry. Since 2m - 1 > n - 1, the two sets intersect, and
+      again L has the entry. Each further rejoining voter subtracts the same number from both sides.
+      A delayed acknowledgement cannot commit such an entry later: m voters are in term t, and a
+      leader that counted the acknowledgement would need one of them.
+   4. Entries of term t. R acknowledged these entries to L, whose log only grows during t. They
+      therefore lie at or below the index at which L's log ended.
+   5. Configuration changes. The membership may have changed since R lost its disk, by one voter at
+      a time. Until now R is equivalent to a voter that crashed at that moment: it has promised
+      nothing since, and no leader counts it. Raft's own argument therefore holds (thesis section
+      4.1): any leader elected in a term u > t, whether R voted for it or followed it, has
+      everything that was committed in t or earlier, including C. Its electors were a majority of C,
+      or of a later configuration, and one of them remembers u and has replied. If C were not
+      committed, the electors could be a majority of the configuration before C, which R does not
+      query. With an even number of voters the argument has a gap: a change may add one more voter,
+      and the electors may be half of C plus that voter. If C was appended after R was created, C
+      must therefore have an odd number of voters.
+   6. Conclusion. R stores every entry that was or can be committed with its earlier help, and it
+      knows a term that is at least as high as every term in which it made a promise. R again
+      satisfies Raft's assumptions about a voter.
 
-What it costs: the first start of a group needs all voters once, as does a lost disk. A group of two
-with one lost disk stays without a leader (correctly: the other may not hold everything), and with a
-majority of disks lost nothing is elected any more. A learner stays amnesic, since the argument is
-for voters: a leader promotes none that may have forgotten. It is removed, and comes back under a
-new incarnation.
+The protocol has costs. The first start of a group needs all voters to be up once, and so does
+recovery from a lost disk. A group of two with one lost disk stays without a leader, which is
+correct because the other voter may not have every entry. If a majority of the disks is lost, no
+leader is elected any more. A learner stays in the rejoining state, because the argument covers only
+voters, and a leader never promotes a rejoining learner. Such a learner is removed and added again
+with a new incarnation.
 
-A replica that was set aside, because it was damaged or differed from its peers, begins again like
-this, but knows that it has lived (`Journal.lost`). It never counts as one with an empty log, so A
-cannot become true of data that are only set aside.
+A replica that was quarantined, because it was corrupt or had diverged from its peers, restarts in
+the same way but knows that it once held data (`Journal.lost`). Its log never counts as empty, so
+condition A cannot hold while the data is merely quarantined.
 """
 
 from __future__ import annotations
@@ -74,26 +81,32 @@ class _Answer:
 class Amnesia:
     def __init__(self, raft: Raft, appends: Appends, followers: Followers) -> None:
         self._raft, self._appends, self._followers = raft, appends, followers
-        # Never the same in two lives of this replica: an answer to an earlier one proves nothing.
+        # The request number is unique to this process run, because a reply to an earlier run proves
+        # nothing.
         self._birth_version = raft.configuration.version
         self._request = int(surroundings.random() * (1 << 52)) + 1
         self._answers: dict[Node, _Answer] = {}
-        self._goal: tuple[Node, int, int] | None = None  # leader, its term, end of its log
-        self._answered: dict[Node, int] = {}  # whose question this leader has answered
-        self.due_s = float("-inf")  # when it asks again
+        self._goal: tuple[Node, int, int] | None = None  # The leader, its term and its last index.
+        # The last request that this leader has answered, by sender.
+        self._answered: dict[Node, int] = {}
+        self.due_s = float("-inf")  # The time at which the query is sent again.
 
-    # ---- the one that may have forgotten ---------------------------------------------------------
+    # ---- the rejoining replica -------------------------------------------------------------------
 
     def advance(self) -> None:
-        """In each turn: ask, and see whether the answers are enough."""
+        """End rejoining if the replies are sufficient; otherwise resend the query when it is
+        time.
+        """
         raft = self._raft
         if not raft.journal.amnesic:
             return
         if self._knows_all():
-            # In this term or below it may have voted: its vote in this one is spent on itself.
+            # The replica may have voted in this term or an earlier one, so it uses up this term's
+            # vote on itself.
             raft.set_term(raft.term, raft.replica)
             raft.journal.end_amnesia()
-            # The leader learns it from an acknowledgement, and an idle group asks for none.
+            # The leader learns that rejoining has ended from an acknowledgement, but an idle leader
+            # requests none, so send one now.
             proven = self._appends.proven_in_term(raft.term)
             if proven and raft.leader_node is not None:
                 self._appends.accept(raft.leader_node, proven)
@@ -110,7 +123,7 @@ class Amnesia:
     def _knows_all(self) -> bool:
         raft = self._raft
         if not raft.is_voter:
-            return False  # it needs a new incarnation
+            return False  # A learner cannot finish rejoining; it needs a new incarnation.
         changed = raft.configuration.version != self._birth_version
         if changed and not len(raft.configuration.voters) % 2:
             return False
@@ -136,7 +149,8 @@ class Amnesia:
     def _holds_leaders_log(self) -> bool:
         raft, goal = self._raft, self._goal
         if goal is None or goal[1] != raft.term:
-            # The first answer counts: what came later is not older than its own question.
+            # The leader's first reply fixes the target. That reply is already newer than the query,
+            # so later replies need not raise the target.
             leading = [
                 (node, answer.term, answer.reply.last_index)
                 for node, answer in self._answers.items()
@@ -148,12 +162,12 @@ class Amnesia:
         leader, term, last_index = goal
         return raft.leader_node == leader and self._appends.proven_in_term(term) >= last_index
 
-    # ---- those that it asks ----------------------------------------------------------------------
+    # ---- the voters that it queries --------------------------------------------------------------
 
     def on_request(self, sender: Node, request: raft_pb2.RecallRequest) -> None:
         raft = self._raft
         if raft.role == LEADER and self._answered.get(sender) != request.request:
-            # What it acknowledged in an earlier life counts no more.
+            # Acknowledgements from before the sender's restart no longer count.
             self._answered[sender] = request.request
             self._followers.forget_acknowledged(sender)
         raft.send(

@@ -1,7 +1,7 @@
-"""When the log is compacted, and up to where: a pure function of sizes and match indexes.
+"""Decides when and how far to compact the log, as a pure function of sizes and match indexes.
 
-The state is on disk already, so compaction only moves the start of the log. What it gives back are
-entries without their bodies, and those are what is counted here.
+The state is already on disk, so compaction only moves the start of the log. It frees entries but
+not their message bodies, so the sizes in this module exclude bodies.
 """
 
 from __future__ import annotations
@@ -10,19 +10,20 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-# Sizes are kept per run of entries: a run ends behind the entry that passes one of these.
+# Sizes are tracked per run of consecutive entries. A run ends once it reaches either limit.
 RUN_ENTRIES = 64
 RUN_BYTES = 64 * 1024
-# A compaction that gives back less than this share of a limit is not worth its write.
+# Compaction is skipped if it would free less than 1/STEP of a limit, which is not worth a write.
 STEP = 8
 
 
 @dataclass(frozen=True, slots=True)
 class CompactionLimits:
-    """The log is cut when it passes entries_max or bytes_max, back to about half of either.
+    """The thresholds for log compaction.
 
-    What a connected follower still lacks is kept up to follower_bytes_max: past it the follower
-    gets a snapshot instead.
+    When the log exceeds `entries_max` or `bytes_max`, it is compacted to about half of these
+    limits. Entries that a connected follower still needs are kept up to `follower_bytes_max`. A
+    follower that is further behind receives a snapshot instead.
     """
 
     entries_max: int = 20_000
@@ -38,10 +39,12 @@ class _Run:
 
 
 class LogSizes:
-    """About how many bytes the log holds above any index, in memory and in steps of a run."""
+    """Estimates in memory how many bytes the log holds above any index, accurate to one run."""
 
     def __init__(self, base_index: int, last_index: int, size_bytes: int) -> None:
-        """A log of which only the whole is known is taken to be evenly spread."""
+        """Initialize the estimate from the total size, assuming that all entries are equally
+        large.
+        """
         self._runs: deque[_Run] = deque()
         self.size_bytes = size_bytes
         count = last_index - base_index
@@ -64,7 +67,7 @@ class LogSizes:
             run.size_bytes += size_bytes
 
     def truncate(self, first_index: int) -> None:
-        """Entries from first_index on are gone."""
+        """Record that the entries at and above `first_index` were removed."""
         while self._runs and self._runs[-1].last_index >= first_index:
             run = self._runs[-1]
             left = run.entries - (run.last_index - first_index + 1)
@@ -75,7 +78,7 @@ class LogSizes:
                 run.last_index = first_index - 1
 
     def compact(self, through_index: int) -> None:
-        """Entries up to through_index are gone."""
+        """Record that the entries up to and including `through_index` were removed."""
         while self._runs:
             run = self._runs[0]
             left = run.last_index - through_index
@@ -87,7 +90,10 @@ class LogSizes:
             self.size_bytes -= self._runs.popleft().size_bytes
 
     def index_leaving(self, size_bytes: int) -> int:
-        """The lowest known index above which at most size_bytes lie; 0 when all does."""
+        """Return the lowest run boundary above which the log holds at most `size_bytes`.
+
+        Returns 0 if the whole log is no larger than that.
+        """
         above = 0
         for run in reversed(self._runs):
             above += run.size_bytes
@@ -110,14 +116,15 @@ def compact_through(
     needed_from: Iterable[int],
     limits: CompactionLimits,
 ) -> int | None:
-    """The index to move the start of the log to, or None to leave it.
+    """Return the index through which to compact the log, or None if it should stay as it is.
 
-    `needed_from` are the indexes that connected followers and outgoing snapshots go on from.
+    `needed_from` holds the indexes from which connected followers and the receivers of outgoing
+    snapshots will continue.
     """
     entries = last_index - base_index
     if entries <= limits.entries_max and sizes.size_bytes <= limits.bytes_max:
         return None
-    # Half of the log stays for followers that fall a little behind, now or under a later leader.
+    # Keep half of the log for followers that fall slightly behind, now or under a later leader.
     keep = max(last_index - limits.entries_max // 2, sizes.index_leaving(limits.bytes_max // 2))
     needed = max(
         min(needed_from, default=last_index), sizes.index_leaving(limits.follower_bytes_max)

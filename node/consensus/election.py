@@ -1,9 +1,9 @@
-"""Elections: who may vote, how often, and when one is worth holding.
+"""Leader election: who may vote, how often, and when a replica campaigns.
 
-pysyncobj runs the election itself (its tick, its voting rule, its majority); this module decides
-which messages reach it and adds the round before it: a replica asks who would vote for it before
-its term rises, so that one that was cut off does not depose a healthy leader when it comes back
-(PreVote, thesis section 9.6).
+pysyncobj runs the election itself, with its own tick, voting rule and vote count. This module
+decides which messages reach pysyncobj, and adds the PreVote phase (thesis section 9.6). A replica
+asks who would vote for it before it increments its term, so that a partitioned replica does not
+depose a healthy leader when it reconnects.
 """
 
 from __future__ import annotations
@@ -13,30 +13,36 @@ from mailraft.node.common.interfaces import ReplicaId
 from mailraft.node.consensus.heartbeat import Peers
 from mailraft.node.consensus.raft import CANDIDATE, FOLLOWER, LEADER, Node, Raft, surroundings
 
-_AT_ONCE = -1.0  # a delay that has always passed
+_AT_ONCE = -1.0  # A negative delay, which makes the deadline expire immediately.
 
 
 class Election:
-    """Raft sections 5.2 and 5.4.1, thesis sections 3.10 (transfer) and 9.6 (PreVote)."""
+    """The election timer and the voting logic of one replica.
+
+    See Raft sections 5.2 and 5.4.1, and thesis sections 3.10 (leadership transfer) and 9.6
+    (PreVote).
+    """
 
     def __init__(self, raft: Raft, peers: Peers) -> None:
         self._raft, self._settings, self._peers = raft, raft.settings, peers
         self._votes: set[ReplicaId] = set()
         self._votes_term = -1
         self._pre_votes: set[ReplicaId] = set()
-        self._favours: ReplicaId = 0  # whose pre-vote was the last given, or asked for
+        # The replica that last received this replica's pre-vote, which may be this replica itself.
+        self._favours: ReplicaId = 0
         self._favours_since_s = float("-inf")
         self._pre_vote_won = False
         self._asked_by_leader = False
-        # When the leader was heard by a message of this group.
+        # The time of the last message from the leader that was addressed to this group.
         self._heard_s = surroundings.now - self._settings.election_timeout_min_s
-        self._lost_s = float("-inf")  # what is heard until then was said before the stream broke
+        # Messages that arrive before this time were sent before the stream to the leader broke.
+        self._lost_s = float("-inf")
         self.put_off()
 
-    # ---- the time for one -----------------------------------------------------------------------
+    # ---- the election timer ----------------------------------------------------------------------
 
     def leader_heard_s(self) -> float:
-        """When the leader last gave a sign of life; its heartbeats are for all its groups."""
+        """Return the time of the last contact with the leader, including node-level heartbeats."""
         raft = self._raft
         if raft.leader_node is None:
             return self._heard_s
@@ -44,7 +50,7 @@ class Election:
         return max(self._heard_s, beat_s)
 
     def due_s(self) -> float:
-        """The deadline, or later: each heartbeat since it was set puts the election off."""
+        """Return the election deadline, extended by any heartbeat received since it was set."""
         deadline_s, heard_s = self._raft.election_deadline, self.leader_heard_s()
         heard_since = heard_s > max(self._deadline_set_s, self._lost_s)
         if heard_since and not self._raft.transfer_in_progress:
@@ -56,15 +62,18 @@ class Election:
         self.call_in(self._timeout_s)
 
     def call_in(self, delay_s: float) -> None:
-        """Unless the leader is heard until then."""
+        """Schedule an election in `delay_s` seconds, unless the leader makes contact before
+        then.
+        """
         self._deadline_set_s = surroundings.now
         self._raft.election_deadline = surroundings.now + delay_s
 
     def on_leader_lost(self) -> None:
-        """The stream to its node broke: a process that was killed says no more than that.
+        """Shorten the election timeout because the stream to the leader's node broke.
 
-        One that lives is heard again within a heartbeat, and keeps its followers; so do those
-        whose own streams hold, by refusing the pre-vote (thesis section 9.6).
+        A broken stream is the only sign that a process was killed. A leader that is still alive
+        makes contact again within one heartbeat interval and keeps its followers. Followers whose
+        streams are intact also protect it, by rejecting the pre-vote (thesis section 9.6).
         """
         if self._raft.role != FOLLOWER or self._raft.leader_node is None:
             return
@@ -76,11 +85,14 @@ class Election:
         low_s, high_s = self._settings.leader_lost_min_s, self._settings.leader_lost_max_s
         return low_s + (high_s - low_s) * surroundings.random()
 
-    # ---- starting one ---------------------------------------------------------------------------
+    # ---- campaigning -----------------------------------------------------------------------------
 
     def may_campaign(self) -> bool:
-        """A voter, or one that is being removed: until that is committed its log may be needed
-        to elect anyone (thesis section 4.2.2). None that may have forgotten, or is about to stop.
+        """Return whether this replica may start an election.
+
+        A voter may campaign. So may a replica whose removal is not committed yet, because its log
+        may be needed to elect any leader (thesis section 4.2.2). A replica that is rejoining or
+        shutting down never campaigns.
         """
         raft, journal = self._raft, self._raft.journal
         if journal.amnesic or raft.retiring:
@@ -91,8 +103,10 @@ class Election:
         return raft.replica in journal.configuration_at(index - 1).voters
 
     def prepare(self) -> None:
-        """Before a tick, in which pysyncobj holds an election once the deadline has passed: see
-        whether there should be one, and ask for pre-votes first.
+        """Decide, before a tick, whether pysyncobj may start an election.
+
+        pysyncobj campaigns as soon as its deadline has passed, so this method postpones the
+        deadline unless a pre-vote has succeeded or the leader has requested a transfer.
         """
         raft, due_s = self._raft, self.due_s()
         if not self.may_campaign():
@@ -105,7 +119,9 @@ class Election:
             self._pre_vote_won = False
 
     def _ask_pre_votes(self) -> None:
-        """Ask who would vote for this replica before the term rises."""
+        """Ask the other voters whether they would vote for this replica, without raising the
+        term.
+        """
         self.put_off()
         self._raft.follow_nobody()
         self._pre_votes = {self._raft.replica}
@@ -123,21 +139,22 @@ class Election:
         )
 
     def send_votes(self) -> None:
-        """What pysyncobj has to say: it asks for votes, and gives them."""
+        """Send the vote requests and the granted votes that pysyncobj has queued."""
         for node, message in sorted(self._raft.outbox.take(), key=lambda sent: int(sent[0].id)):
             match message["type"]:
                 case "request_vote":
                     self._raft.send(node.id, request_vote=self._vote_request(pre_vote=False))
                 case "response_vote":
-                    self.heard_leader()  # a vote given puts the own election off
+                    self.heard_leader()  # Granting a vote resets the election timer.
                     self._raft.send(node.id, vote_reply=raft_pb2.VoteReply(granted=True))
-                case other:  # apply_command and its kin never leave a node: they are pickles
-                    raise AssertionError(f"pysyncobj sends {other}")
+                # Messages such as apply_command contain pickles and must never leave a node.
+                case other:
+                    raise AssertionError(f"pysyncobj queued an unexpected message of type {other}")
         if self._raft.role != FOLLOWER:
             self._asked_by_leader = False
 
     def on_timeout_now(self, sender: Node, term: int) -> None:
-        """Thesis section 3.10: the leader hands over; only its own word counts."""
+        """Campaign immediately if the current leader sent the TimeoutNow (thesis section 3.10)."""
         raft = self._raft
         able = not raft.journal.amnesic and not raft.retiring
         if term == raft.term and raft.leader_node == sender and able:
@@ -145,19 +162,21 @@ class Election:
             self.call_in(_AT_ONCE)
             self._asked_by_leader = True
 
-    # ---- answering one --------------------------------------------------------------------------
+    # ---- granting votes --------------------------------------------------------------------------
 
     def on_request_vote(self, sender: Node, term: int, request: raft_pb2.RequestVote) -> None:
         raft = self._raft
         if raft.journal.amnesic:
-            return  # it may have given this vote already
+            return  # It may already have voted in this term, before it lost its disk.
         if request.pre_vote:
             self._answer_pre_vote(sender, request)
             return
         if self._leader_is_alive() and not request.transfer and term > raft.term:
-            return  # it won its pre-vote from others, or lost its reason since (thesis 4.2.3)
+            # The candidate won its pre-vote from other voters, or the leader has recovered since
+            # (thesis section 4.2.3).
+            return
         if raft.voted_for == sender.id and term == raft.term and raft.role == FOLLOWER:
-            # The first answer may have been lost; the same vote again is the same vote.
+            # The first reply may have been lost, and repeating the same vote is safe.
             raft.send(sender.id, vote_reply=raft_pb2.VoteReply(granted=True))
             return
         raft.receive(
@@ -172,26 +191,29 @@ class Election:
 
     def _answer_pre_vote(self, sender: Node, request: raft_pb2.RequestVote) -> None:
         granted = (
-            # Raft section 5.4.1: its log is at least as up to date as the own one.
+            # The candidate's log must be at least as up to date as this one (Raft section 5.4.1).
             (request.last_log_term, request.last_log_index) >= self._raft.journal.end
             and not self._leader_is_alive()
             and not self._favours_another(sender, request)
-            and not self._raft.disk_hung  # a vote could not be kept: better none is counted on
+            # A hung disk could not persist a vote, so the candidate must not count on one.
+            and not self._raft.disk_hung
         )
         if granted:
             self._favour(sender.id)
             if not self._raft.transfer_in_progress:
-                # An election of its own would take votes from the one that asked.
+                # Delay this replica's own campaign, which would take votes from the requester.
                 left_s = self.due_s() - surroundings.now
                 self.call_in(max(left_s, self._settings.leader_lost_max_s))
         reply = raft_pb2.VoteReply(granted=granted, pre_vote=True)
         self._raft.send(sender.id, vote_reply=reply)
 
     def _favours_another(self, sender: Node, request: raft_pb2.RequestVote) -> bool:
-        """Two candidates at once share the votes: of equals, who asked first is to be elected, and
-        of two that ask each other, the lower id.
+        """Return whether a pre-vote is withheld in favour of another candidate with an equal log.
 
-        Only for a moment: one that asks and gets no answer must not be in the other's way.
+        Two simultaneous candidates would split the vote. Among equal logs, the candidate that asked
+        first is preferred, and of two candidates that ask each other, the one with the lower id.
+        The preference lasts one heartbeat interval, so that a candidate that receives no replies
+        does not block the other one.
         """
         own = self._raft.replica
         return (
@@ -211,7 +233,7 @@ class Election:
         lately = surroundings.now - heard_s < self._settings.election_timeout_min_s
         return heard_s > self._lost_s and lately
 
-    # ---- counting -------------------------------------------------------------------------------
+    # ---- counting votes --------------------------------------------------------------------------
 
     def on_vote_reply(self, sender: Node, term: int, reply: raft_pb2.VoteReply) -> None:
         raft = self._raft
@@ -232,27 +254,29 @@ class Election:
         if self._votes_term != term:
             self._votes, self._votes_term = set(), term
         self._votes.add(sender.id)
-        # pysyncobj counts answers, so one voter that answers twice would count twice. It hears of
-        # them when they are of a majority of the voters.
+        # pysyncobj counts replies, so it would count a duplicated reply twice. It is therefore
+        # notified only when the votes come from a majority of distinct voters.
         if raft.is_majority(self._votes | {raft.replica}):
             raft.win_election(sender)
 
-    # ---- terms and leaders ----------------------------------------------------------------------
+    # ---- terms and leaders -----------------------------------------------------------------------
 
     def on_higher_term(self, term: int) -> None:
-        """Raft section 5.1: whoever sees a higher term adopts it and follows."""
+        """Adopt a higher term and become a follower (Raft section 5.1)."""
         self._raft.set_term(term, None)
         self._raft.follow_nobody()
         self._asked_by_leader = False
 
     def answer_lower_term(self, to: ReplicaId) -> None:
-        """With the own term, which the envelope carries. Without an answer a leader of a lower
-        term never steps down, and a node whose term rose alone never follows again (Raft 5.1).
+        """Send this replica's term to a peer whose message carried a lower term.
+
+        Without this reply, a leader of a lower term would never step down, and a replica whose term
+        increased in isolation would never follow a leader again (Raft section 5.1).
         """
         self._raft.send(to, term_notice=raft_pb2.TermNotice())
 
     def heard_leader(self) -> None:
-        """The leader of this term gave a sign of life: put the next election off."""
+        """Reset the election timer after a message from the leader of the current term."""
         self._heard_s = surroundings.now
         self._pre_votes.clear()
         if surroundings.now <= self._lost_s:
@@ -261,13 +285,16 @@ class Election:
             self.put_off()
 
     def keep_heard(self) -> None:
-        """What was heard stays heard, although heartbeats will say something else from now on."""
+        """Save the time of the last leader contact before the peer's heartbeat state is
+        replaced.
+        """
         self._heard_s = self.leader_heard_s()
 
     def on_heartbeat(self, term: int, leader: ReplicaId) -> bool:
-        """A heartbeat says who leads a term: in this very one there is one (Raft section 5.2).
+        """Follow the leader that a heartbeat announces, if it belongs to the current term.
 
-        Whether this replica follows it now; if not, the next heartbeat says it again.
+        A term has at most one leader (Raft section 5.2). Returns whether this replica now follows
+        that leader. If it does not, the next heartbeat repeats the announcement.
         """
         raft = self._raft
         if raft.term > term:

@@ -1,12 +1,15 @@
-"""Makes one replica the only voter of its group, when most voters are lost for good. Pure.
+"""Makes one replica the only voter of its group after a majority is permanently lost.
 
-It goes on under an id that nobody knew, so what the others may still say is for a replica that is
-no more, and what it promised them binds nobody. The configuration stands in its log as if it had
-been elected and had appended it; its version is above all that the others can have made.
+The functions in this module are pure. The forced replica continues under a new id. Messages that
+the other replicas may still send are therefore addressed to a replica that no longer exists, and
+the old id's promises bind nobody. The new configuration is placed in the log as if the replica had
+been elected and had appended it. Its version is higher than any that the other replicas can have
+created.
 
-What follows is another history of the group: the lost voters may have had entries that nobody knows
-of. So the log goes on far above its end, and no position in it ever means two things. Whatever
-compares positions (backups, archives, blob ids) compares histories by it.
+Forcing starts a new history of the group, because the lost voters may have had entries that no
+survivor knows. The log therefore continues at a much higher index, so that an index never refers to
+two different entries. Code that compares log positions (backups, archives, blob ids) thereby also
+compares histories.
 """
 
 from __future__ import annotations
@@ -27,49 +30,54 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.engine.records import encode_configuration
 
-# The upper half of a configuration's version counts how often it was forced.
+# The upper 32 bits of a configuration version count how often the group was forced.
 FORCED_VERSION = 1 << 32
-# So does the upper byte of a replica's incarnation; the meta group gives the rest in order.
+# The upper byte of a replica's incarnation holds the same count. The meta group assigns the lower
+# bytes sequentially.
 FORCED_INCARNATION = 1 << 24
 _INCARNATION_MAX = (1 << 32) - 1
-# And what is above these bits of a log index. Releases up to 0.3.0 went on where the log ended.
+# The bits of a log index above HISTORY_BITS hold the count too. Releases up to 0.3.0 continued at
+# the end of the log instead.
 HISTORY_BITS = 40
 
 
 def times_forced(version: int) -> int:
-    """How often a group's members were forced, by the version of its configuration."""
+    """Return how often a group was forced, given the version of its configuration."""
     return version // FORCED_VERSION
 
 
 def history_of(index: int) -> int:
-    """Which history of its group a log index is of: 0 until the group is forced."""
+    """Return the number of the history that a log index belongs to; 0 before any forcing."""
     return index >> HISTORY_BITS
 
 
 def first_index(history: int) -> int:
-    """Of the first entry of a history."""
+    """Return the index of the first log entry of a history."""
     return history << HISTORY_BITS
 
 
 def has_successor(replica: ReplicaId) -> bool:
-    """False once there is no id left: after 255 times."""
+    """Return whether a replica can be forced again. Its ids are exhausted after 255 times."""
     return (replica & _INCARNATION_MAX) + FORCED_INCARNATION <= _INCARNATION_MAX
 
 
 def successor(replica: ReplicaId) -> ReplicaId:
-    """The id under which a replica goes on."""
-    assert has_successor(replica), f"{replica:#x} was forced too often"
+    """Return the new id that a replica receives when it is forced."""
+    assert has_successor(replica), f"replica {replica:#x} was forced too often"
     return replica + FORCED_INCARNATION
 
 
 def forced(stored: StoredLog) -> Configuration:
-    """What is in force once this replica was forced."""
+    """Return the configuration that takes effect when this replica is forced."""
     version = (times_forced(_configuration(stored).version) + 1) * FORCED_VERSION
     return Configuration(version, (successor(stored.replica),))
 
 
 def writes(group: GroupId, stored: StoredLog) -> list[Write]:
-    """What makes it so, in one batch. Everything in the log has to be applied before."""
+    """Return the writes that force a replica, to be executed in one batch.
+
+    The caller must have applied every entry of the log first.
+    """
     configuration = forced(stored)
     [replica] = configuration.voters
     index, term = first_index(times_forced(configuration.version)), stored.hard_state.term + 1
@@ -82,5 +90,5 @@ def writes(group: GroupId, stored: StoredLog) -> list[Write]:
 
 
 def _configuration(stored: StoredLog) -> Configuration:
-    """The latest in its log."""
+    """Return the latest configuration in a stored log."""
     return stored.configurations[-1][1] if stored.configurations else stored.base.configuration

@@ -1,5 +1,6 @@
-"""Envelopes on their way out: none leaves before what it rests on is durable, and those that may
-are packed into frames of bounded size.
+"""Holds outgoing envelopes until the writes that they depend on are durable.
+
+Envelopes that are ready to be sent are batched into frames of bounded size.
 """
 
 from __future__ import annotations
@@ -9,15 +10,16 @@ import heapq
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.consensus.messages import NodeNumber
 
-# One frame of a peer stream carries at most this much, or one larger envelope.
+# A frame on a peer stream carries at most this many bytes, or a single larger envelope.
 FRAME_BYTES_MAX = 2 * 1024 * 1024
 
 
 class AwaitingFlush:
-    """Envelopes of all groups, each with the write sequence that has to be on disk first."""
+    """The outgoing envelopes of all groups, each waiting for a write sequence to be durable."""
 
     def __init__(self) -> None:
-        self._heap: list[tuple[int, int, raft_pb2.Envelope]] = []  # (sequence, order, _)
+        # Each item is (write sequence, insertion order, envelope).
+        self._heap: list[tuple[int, int, raft_pb2.Envelope]] = []
         self._order = 0
 
     def put(self, envelope: raft_pb2.Envelope, until: int) -> None:
@@ -25,12 +27,12 @@ class AwaitingFlush:
         heapq.heappush(self._heap, (until, self._order, envelope))
 
     def drop(self, group: int) -> None:
-        """Forget those of a replica that is no more: what it would acknowledge may be gone."""
+        """Discard the envelopes of a removed replica; the data they acknowledge may be gone."""
         self._heap = [each for each in self._heap if each[2].group != group]
         heapq.heapify(self._heap)
 
     def take(self, durable: int) -> list[raft_pb2.Envelope]:
-        """Those that may leave, in the order in which they were put."""
+        """Remove and return the envelopes whose writes are durable, in insertion order."""
         due: list[tuple[int, raft_pb2.Envelope]] = []
         while self._heap and self._heap[0][0] <= durable:
             _, order, envelope = heapq.heappop(self._heap)
@@ -40,17 +42,21 @@ class AwaitingFlush:
 
 
 def is_bulk(frame: raft_pb2.ExchangeRequest) -> bool:
-    """Whether it carries appends, and so may wait behind bodies. Nothing else is in it."""
+    """Return whether a frame carries AppendEntries messages, which may queue behind bodies.
+
+    Such a frame contains no other kind of message.
+    """
     return bool(frame.envelopes) and frame.envelopes[0].HasField("append_entries")
 
 
 class Frames:
-    """Envelopes packed into frames, in order, per peer: appends apart from what must never wait
-    behind them, as heartbeats and votes. No frame holds both.
+    """Batches envelopes into frames for each peer, preserving their order.
 
-    Nothing relies on the order between the two: an acknowledgement is sent after what it
-    acknowledges has arrived, TimeoutNow after its target has everything, and whoever gets a read
-    index waits until it has applied that far.
+    AppendEntries messages never share a frame with messages that must not wait behind them, such as
+    heartbeats and votes. Correctness does not depend on the order between the two kinds of frame:
+    an acknowledgement is sent after the entries have arrived, TimeoutNow is sent after its target
+    has the whole log, and a replica that receives a read index waits until it has applied that
+    index.
     """
 
     def __init__(self) -> None:
@@ -58,7 +64,7 @@ class Frames:
         self._open: dict[tuple[NodeNumber, bool], tuple[raft_pb2.ExchangeRequest, int]] = {}
 
     def open(self, peer: NodeNumber) -> raft_pb2.ExchangeRequest:
-        """A frame that holds no appends."""
+        """Return the peer's current frame for messages other than AppendEntries."""
         frame = self._open.get((peer, False))
         return frame[0] if frame is not None else self._begin(peer, bulk=False)
 
@@ -68,7 +74,7 @@ class Frames:
         frame, used_bytes = self._open.get((peer, bulk), (None, 0))
         if frame is None or used_bytes + size_bytes > FRAME_BYTES_MAX:
             frame, used_bytes = self._begin(peer, bulk=bulk), 0
-        frame.envelopes.add().CopyFrom(envelope)  # append() would serialize and parse it
+        frame.envelopes.add().CopyFrom(envelope)  # append() would serialize and parse the envelope.
         self._open[peer, bulk] = (frame, used_bytes + size_bytes)
 
     def _begin(self, peer: NodeNumber, *, bulk: bool) -> raft_pb2.ExchangeRequest:

@@ -1,16 +1,17 @@
-"""One replica of one group: events and envelopes in; writes, envelopes and committed entries out.
+"""One replica of one Raft group.
 
-Each part owns its state, and is given the parts that it needs:
+It consumes events and envelopes, and produces writes, envelopes and committed entries. Each
+component owns its state and receives the components that it depends on:
 
-    raft         terms, roles, the log and the commit index, as pysyncobj keeps them
-    election     who may vote, and when an election is worth holding
-    appends      a follower's half of replication
-    followers    a leader's half
-    snapshots    where the log begins, and what replaces it
-    reads        linearizable reads
-    transfers    leadership handed over
-    membership   changes of the configuration
-    amnesia      a voter that may have forgotten its promises
+- raft: term, role, log and commit index, as pysyncobj stores them.
+- election: the election timer and the voting logic.
+- appends: the follower side of log replication.
+- followers: the leader side of log replication.
+- snapshots: log compaction and snapshot installation.
+- reads: linearizable reads.
+- transfers: leadership transfer.
+- membership: configuration changes.
+- rejoin: recovery of a voter that may have lost its disk.
 """
 
 from __future__ import annotations
@@ -58,13 +59,15 @@ from mailraft.node.consensus.settings import Settings
 from mailraft.node.consensus.snapshots import Snapshots
 from mailraft.node.consensus.transfer import Transfers
 
-# Whoever asks these may be a member by a configuration that is not here yet (thesis section 4.1);
-# what answers them counts for members only.
+# The sender of these requests may be a member of a configuration that has not arrived here yet
+# (thesis section 4.1). Replies count only if they come from known members.
 _FROM_ANYBODY = frozenset({"request_vote", "append_entries", "timeout_now", "confirm_leader"})
-# Those of a lower term are answered with this replica's; answers of one are dropped.
+# A request with a lower term is answered with this replica's term. A reply with a lower term is
+# dropped.
 _REQUESTS = _FROM_ANYBODY | {"read_index_request", "recall_request"}
 _RAISE_TERM_THEMSELVES = frozenset({"request_vote", "append_entries"})
-# Acknowledgements and votes wait until what they rest on is on disk; these do not.
+# Acknowledgements and votes wait until the writes that they depend on are durable. These messages
+# do not.
 _RESTS_ON_NOTHING_NEW = frozenset(
     {"append_entries", "timeout_now", "confirm_leader", "read_index_request", "read_index_reply"}
 )
@@ -92,23 +95,26 @@ class Group:
         self.transfers = Transfers(self.raft, self.followers)
         self.membership = Membership(self.raft, self.followers)
         self.amnesia = Amnesia(self.raft, self.appends, self.followers)
-        # What became of events, until the host takes it.
+        # The outcomes of events, kept until the host collects them.
         self.outcomes: list[Outcome] = []
         self.snapshots_taken: list[SnapshotTaken] = []
-        self._taken_index = self.raft.handed_index  # handed on to the caller
-        self._applied_index = self._taken_index  # ... and known to be applied
-        self._last_write = 0  # the host's sequence of this group's last write
-        self._last_state_write = 0  # ... and of its last term or vote
+        # The last index passed to the caller to be applied.
+        self._taken_index = self.raft.handed_index
+        # The last index that the caller has reported as applied.
+        self._applied_index = self._taken_index
+        self._last_write = 0  # The host's sequence number of this group's last write.
+        self._last_state_write = 0  # The sequence number of the last write of its term or vote.
         self.connect_members()
 
-    # ---- events ---------------------------------------------------------------------------------
+    # ---- events ----------------------------------------------------------------------------------
 
     def handle(self, event: GroupEvent) -> None:
         match event:
             case Propose():
                 self._propose(event)
             case AppliedUpTo(_, index):
-                if index <= self._taken_index:  # else an earlier life of this replica applied it
+                # A higher index comes from an earlier incarnation of this replica.
+                if index <= self._taken_index:
                     self._applied_index = max(self._applied_index, index)
             case ReadIndex():
                 self.reads.ask(event.token)
@@ -141,7 +147,7 @@ class Group:
             self.outcomes.append(Appended(event.token, self.id, index, self.raft.term))
 
     def _install_snapshot(self, event: SnapshotArrived) -> None:
-        """Installed: its generation goes live with this turn's writes."""
+        """Install a snapshot if it is needed. It becomes live with this step's writes."""
         installed = self.snapshots.install(event)
         if installed:
             self._taken_index = self._applied_index = event.base.index
@@ -151,7 +157,7 @@ class Group:
         )
 
     def on_peer(self, peer: NodeNumber, *, up: bool) -> None:
-        """The stream to a node opened or broke."""
+        """Update the connection state after the stream to a peer node opened or broke."""
         for node in self.raft.peers:
             if node_of(node.id) == peer:
                 if up:
@@ -165,16 +171,20 @@ class Group:
         self.raft.mark_connected(node)
         self.followers.ask_again(node)
 
-    # ---- messages -------------------------------------------------------------------------------
+    # ---- messages --------------------------------------------------------------------------------
 
     def receive(self, envelope: raft_pb2.Envelope) -> None:
-        """Take one envelope. Raises ConsensusError, or DamagedEntryError for the message alone."""
+        """Process one envelope from a peer.
+
+        Raises ConsensusError if the replica must stop, or DamagedEntryError if only this message is
+        corrupt.
+        """
         raft, sender, term = self.raft, Node(envelope.from_replica), envelope.term
         kind = envelope.WhichOneof("body")
         if envelope.to_replica != self.replica:
-            return  # for another life of this replica
+            return  # The envelope is addressed to another incarnation of this replica.
         if kind not in _FROM_ANYBODY and sender not in raft.peers:
-            return  # of another configuration
+            return  # The sender is not in the current configuration.
         is_pre_vote = kind in ("request_vote", "vote_reply") and getattr(envelope, kind).pre_vote
         if term < raft.term and not is_pre_vote:
             if kind in _REQUESTS:
@@ -213,13 +223,15 @@ class Group:
             case "recall_reply":
                 self.amnesia.on_reply(sender, term, envelope.recall_reply)
             case _:
-                pass  # a kind of a later release, or a TermNotice, whose term was all it said
+                # This is a message type of a later release, or a TermNotice, which carries only a
+                # term.
+                pass
 
-    # ---- a turn ---------------------------------------------------------------------------------
+    # ---- one step --------------------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Look at the time, and do what is due: the end of each turn in which something happened
-        to this group.
+        """Run the timers and do any pending work, at the end of each step that affects this
+        group.
         """
         raft = self.raft
         if raft.role == LEADER:
@@ -242,7 +254,7 @@ class Group:
             self.followers.send_appends()
 
     def connect_members(self) -> None:
-        """Those of the configuration in force whose nodes can be reached."""
+        """Mark the current configuration's members as connected if their nodes are reachable."""
         self.membership.changed = False
         self._peers.led_changed = True
         for node in self.raft.peers:
@@ -250,13 +262,16 @@ class Group:
                 self._connect(node)
 
     def waits_for_peers(self) -> bool:
-        """Whether what has reached the own disk leads to nothing but acknowledgements."""
+        """Return whether a finished local flush only releases acknowledgements.
+
+        In that case the group needs no step until a peer responds.
+        """
         if self.raft.role == LEADER:
             return self.raft.quorum_index() <= self.raft.commit_index
         return self.raft.leader_node is not None and not self.journal.amnesic
 
     def due_s(self) -> float:
-        """When this replica wants a turn although nothing reaches it before."""
+        """Return the time at which this replica needs a step if no event arrives earlier."""
         if self.reads.pending or self.transfers.pending:
             return surroundings.now
         if self.journal.amnesic:
@@ -266,20 +281,20 @@ class Group:
         return self.followers.fallback_s() if self.followers.all_caught_up() else surroundings.now
 
     def soon_s(self) -> float:
-        """When this replica wants a turn that must not wait for the host's next tick."""
+        """Return the time of a step that is too urgent to wait for the host's next tick."""
         if self.raft.role != LEADER:
             return math.inf
         return min(self.followers.commit_due_s(), self.reads.due_s())
 
-    # ---- what a turn hands out ------------------------------------------------------------------
+    # ---- the output of a step --------------------------------------------------------------------
 
     @property
     def has_committed_more(self) -> bool:
-        """Whether there is more to hand on, once what was handed on is applied."""
+        """Whether there are committed entries that have not been passed to the caller yet."""
         return self._taken_index < self.raft.handed_index
 
     def take_committed(self) -> Committed | None:
-        """The next entries to apply, once the ones before them are."""
+        """Return the next committed entries to apply, once all earlier ones have been applied."""
         if self._taken_index > self._applied_index or not self.has_committed_more:
             return None
         entries = self.journal.entries(
@@ -289,7 +304,7 @@ class Group:
         return Committed(self.id, tuple(entries))
 
     def take_writes(self, sequence: int) -> tuple[LogWrite, ...]:
-        """This turn's writes, which the caller carries out as part of `sequence`."""
+        """Return this step's writes, which the caller executes as write sequence `sequence`."""
         writes = self.journal.take_writes()
         if writes:
             self._last_write = sequence
@@ -299,12 +314,15 @@ class Group:
         return writes
 
     def take_envelopes(self) -> list[tuple[raft_pb2.Envelope, int]]:
-        """Envelopes to send, each with the write sequence that has to be on disk first."""
+        """Return the envelopes to send, each with the write sequence that must be durable first."""
         return [(envelope, self._rests_on(envelope)) for envelope in self.raft.take_envelopes()]
 
     def _rests_on(self, envelope: raft_pb2.Envelope) -> int:
-        """Nothing is promised before it is durable. Entries may leave at once: the leader's own
-        copy counts separately, and followers answer when theirs is on disk.
+        """Return the write sequence that must be durable before an envelope may be sent.
+
+        No promise is sent before it is durable. Entries can be sent immediately, because the
+        leader's own copy is counted separately and a follower replies only when its copy is
+        durable.
         """
         kind = envelope.WhichOneof("body")
         if kind in _RESTS_ON_NOTHING_NEW:

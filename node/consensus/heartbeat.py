@@ -1,8 +1,9 @@
-"""One heartbeat per peer and period, whatever the number of groups.
+"""Coalesced heartbeats: one per peer and interval, regardless of the number of groups.
 
-A node tells each peer which (group, term) it leads there; the whole set travels until the peer
-acknowledged its version, then only the version does. A group looks up what a heartbeat said when it
-wants to know, so receiving one costs the same for one group and for a thousand.
+A node sends each peer the set of (group, term) pairs that it leads and that have a member on that
+peer. The full set is sent until the peer acknowledges its version, and after that only the version.
+A group looks up the heartbeat state on demand, so receiving a heartbeat costs the same for one
+group as for a thousand.
 """
 
 from __future__ import annotations
@@ -14,19 +15,19 @@ from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId, node_of
 from mailraft.node.consensus.messages import NodeNumber
 
-Led = tuple[tuple[GroupId, int, ReplicaId], ...]  # (group, term, leader), ascending
+Led = tuple[tuple[GroupId, int, ReplicaId], ...]  # (group, term, leader) tuples in ascending order.
 NEVER_S = float("-inf")
 
 
 @dataclass(slots=True)
 class Outgoing:
-    """What this node says to one peer: which groups it leads that have a member there."""
+    """The heartbeat state for one peer: the groups led by this node that have a member there."""
 
     led: Led = ()
     version: int = 0
     acknowledged_version: int = 0
     sequence: int = 0
-    followed_s: float = NEVER_S  # when the peer last said that it follows the set as it is
+    followed_s: float = NEVER_S  # The time at which the peer last acknowledged the current set.
     sent_s: float = NEVER_S
 
     def update(self, led: Iterable[tuple[GroupId, int, ReplicaId]]) -> None:
@@ -36,8 +37,11 @@ class Outgoing:
             self.version += 1
 
     def is_due(self, now: float, idle_s: float) -> bool:
-        """At each period while the peer follows anything led here, else once in `idle_s`: the nodes
-        of a large cluster would do little else.
+        """Return whether a heartbeat should be sent to this peer now.
+
+        A heartbeat is sent in every interval while the peer follows a group led by this node, or
+        has not acknowledged the current set. Otherwise one is sent every `idle_s` seconds, because
+        the nodes of a large cluster would spend most of their time on heartbeats.
         """
         known = self.acknowledged_version == self.version
         return bool(self.led) or not known or now - self.sent_s >= idle_s
@@ -62,16 +66,18 @@ class Outgoing:
 
 @dataclass(slots=True)
 class Incoming:
-    """What one peer said in the stream that is open now."""
+    """The heartbeat state received from one peer on its current stream."""
 
     peer: NodeNumber
     version: int = 0
-    led: dict[GroupId, tuple[int, ReplicaId]] = field(default_factory=dict)  # to (term, leader)
-    heard_s: float = NEVER_S  # the last beat of the set as it is known here
-    unfollowed: set[GroupId] = field(default_factory=set)  # led by the peer, and not followed here
+    # Maps each group to (term, leader).
+    led: dict[GroupId, tuple[int, ReplicaId]] = field(default_factory=dict)
+    heard_s: float = NEVER_S  # The time of the last heartbeat that referred to the set stored here.
+    # Groups that the peer leads and whose local replica does not follow it yet.
+    unfollowed: set[GroupId] = field(default_factory=set)
 
     def is_news(self, beat: raft_pb2.Heartbeat) -> bool:
-        """Whether `learn` would change the set."""
+        """Return whether a heartbeat carries a new set of led groups."""
         return beat.complete and beat.led_version != self.version
 
     def learn(self, beat: raft_pb2.Heartbeat) -> None:
@@ -81,8 +87,10 @@ class Incoming:
         self.unfollowed = set(self.led)
 
     def take(self, beat: raft_pb2.Heartbeat, now: float) -> tuple[bool, raft_pb2.HeartbeatAck]:
-        """Whether the set is known, whose leaders are heard then; and what to answer (an older
-        version asks for the set).
+        """Record a heartbeat, and return whether its set is known and the acknowledgement to send.
+
+        A heartbeat with a known set counts as contact with all leaders in the set. An
+        acknowledgement with an older version requests the full set.
         """
         known = self.version == beat.led_version
         if known:
@@ -91,29 +99,30 @@ class Incoming:
 
 
 class Peers:
-    """What this node knows of the other nodes, for all its groups."""
+    """The connection and heartbeat state of all other nodes, shared by all local groups."""
 
     def __init__(self) -> None:
-        self.up: set[NodeNumber] = set()  # whose streams are open
-        self.full: set[NodeNumber] = set()  # whose disks are full, as they said last
+        self.up: set[NodeNumber] = set()  # The peers whose streams are open.
+        self.full: set[NodeNumber] = set()  # The peers whose last heartbeat reported a full disk.
         self.outgoing: dict[NodeNumber, Outgoing] = {}
         self.incoming: dict[NodeNumber, Incoming] = {}
-        self.led_changed = True  # what is led here, or for whom, since the last heartbeat
+        # Whether the groups led here, or their members, changed since the last heartbeat.
+        self.led_changed = True
 
     def heard_s(self, group: GroupId, term: int, leader: ReplicaId) -> float:
-        """When the node of a leader last said that it leads the group, in this very term."""
+        """Return the time of the last heartbeat in which `leader` claimed the group in `term`."""
         incoming = self.incoming.get(node_of(leader))
         if incoming is None or incoming.led.get(group) != (term, leader):
             return NEVER_S
         return incoming.heard_s
 
     def followed_s(self, peer: NodeNumber) -> float:
-        """When a peer last said that it follows the groups that this node leads."""
+        """Return the time at which a peer last acknowledged the set of groups led by this node."""
         outgoing = self.outgoing.get(peer)
         return outgoing.followed_s if outgoing is not None else NEVER_S
 
     def expect_news(self, group: GroupId, term: int, leader: ReplicaId) -> None:
-        """A replica here follows another leader, or none: heartbeats say again who leads."""
+        """Reprocess heartbeats for a group whose local replica follows another leader, or none."""
         for incoming in self.incoming.values():
             if incoming.led.get(group, (term, leader)) != (term, leader):
                 incoming.unfollowed.add(group)

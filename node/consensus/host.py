@@ -1,8 +1,8 @@
-"""All groups of one node behind one function: step(now, inbox, durable) -> Ready.
+"""Runs all Raft groups of a node behind one function: step(now, inbox, durable) -> Ready.
 
-The shape is etcd-io/raft's: the caller writes, flushes, sends, applies and tells the time. Nothing
-in here waits, and nothing leaves before what it rests on is durable, except entries on their way to
-followers, whose own copies count separately.
+The design follows etcd-io/raft: the caller writes, flushes, sends, applies and supplies the time.
+Nothing in this module blocks. No message is released before the writes that it depends on are
+durable, except entries sent to followers, because each copy of an entry is counted separately.
 """
 
 from __future__ import annotations
@@ -55,14 +55,15 @@ from mailraft.node.consensus.quorum_reads import Position
 from mailraft.node.consensus.raft import LEADER, surroundings
 from mailraft.node.consensus.settings import Settings
 
-FLUSH_MEMORY = 0.9  # of the longest wait, with each write that took less
+FLUSH_MEMORY = 0.9  # The longest recent flush time decays by this factor with each faster write.
 
 
 class Host:
-    """Every group that this node has a replica of. Not thread safe; one turn at a time.
+    """Drives every Raft group that has a replica on this node.
 
-    `seed` makes election timeouts repeatable. All times are seconds of one clock that never jumps
-    back and counts while the machine sleeps.
+    The class is not thread safe, and steps must not overlap. `seed` makes election timeouts
+    reproducible. All times are seconds on one monotonic clock that keeps counting while the machine
+    is suspended.
     """
 
     def __init__(self, node: NodeNumber, *, seed: int, settings: Settings | None = None) -> None:
@@ -73,17 +74,17 @@ class Host:
         self._peers = Peers()
         self._sessions: dict[NodeNumber, int] = {}
         self._sequence = self._durable = 0
-        # Writes that are not durable yet: sequence, whose, and since when.
+        # The writes that are not durable yet, as (sequence, group, time of the write).
         self._unflushed: deque[tuple[int, Group, float]] = deque()
-        self._flush_s = 0.0  # the longest wait for durability lately
+        self._flush_s = 0.0  # The longest recent wait for durability.
         self._awaiting_flush = AwaitingFlush()
         self._next_heartbeat = 0.0
         self._timers = Timers()
-        self._soon_s: dict[GroupId, float] = {}  # who wants a turn before the next tick
+        self._soon_s: dict[GroupId, float] = {}  # The groups that need a step before the next tick.
         self._disk_hung = self._retiring = False
         self._reported: dict[GroupId, GroupStatus] = {}
-        # This turn's, emptied by each Ready.
-        self._touched: dict[GroupId, Group] = {}  # something happened to them
+        # The following fields collect the results of one step and are cleared by each Ready.
+        self._touched: dict[GroupId, Group] = {}  # The groups affected by this step.
         self._outcomes: list[Outcome] = []
         self._stopped: list[Stopped] = []
         self._committed: list[Committed] = []
@@ -91,7 +92,7 @@ class Host:
         self._heartbeat_acks: list[tuple[NodeNumber, raft_pb2.HeartbeatAck]] = []
 
     def add_group(self, now: float, group: GroupId, stored: StoredLog, reader: LogReader) -> None:
-        """Start the replica that lies on disk as `stored`."""
+        """Start a replica from `stored`, the state that was loaded from disk."""
         surroundings.enter(now, self._chance)
         added = Group(group, stored, reader, self._settings, self._peers)
         self._groups[group] = added
@@ -108,9 +109,10 @@ class Host:
         self._peers.led_changed = True
 
     def held_up(self, now: float, missed_s: float) -> None:
-        """This node was busy, or stopped, and missed turns for so long. What others said meanwhile
-        may not have been read yet, so that time makes nobody silent: as in etcd, where a timeout is
-        a number of ticks.
+        """Extend all timeouts by `missed_s`, the time for which this node was stalled.
+
+        Messages that peers sent during the stall may not have been read yet, so the stall must not
+        count as silence of a peer. etcd achieves the same by counting timeouts in ticks.
         """
         surroundings.enter(now, self._chance, self._flush_s)
         for group in self._groups.values():
@@ -119,10 +121,13 @@ class Host:
             elif group.raft.leader_node is not None:
                 group.election.call_in(group.election.due_s() + missed_s - now)
 
-    # ---- a turn ---------------------------------------------------------------------------------
+    # ---- one step --------------------------------------------------------------------------------
 
     def step(self, now: float, inbox: Sequence[Event], durable: int) -> Ready:
-        """One turn. `durable` is the highest Ready.sequence whose writes are on disk."""
+        """Process the events in `inbox`, advance the affected groups and return the work to do.
+
+        `durable` is the highest `Ready.sequence` whose writes are on disk.
+        """
         surroundings.enter(now, self._chance, self._flush_s)
         self._on_durable(durable)
         for event in inbox:
@@ -138,8 +143,10 @@ class Host:
     def flushed(
         self, now: float, durable: int
     ) -> list[tuple[NodeNumber, raft_pb2.ExchangeRequest]] | None:
-        """Between two turns: the frames that waited for this flush, if that is all that follows
-        from it. None: a turn is due, and sends them.
+        """Process a finished flush between two steps, and return the frames that waited for it.
+
+        Returns None if the flush has further consequences. The caller must then run a step, which
+        also returns the frames.
         """
         surroundings.enter(now, self._chance, self._flush_s)
         self._on_durable(durable)
@@ -148,7 +155,9 @@ class Host:
         return None
 
     def can_wait(self, frame: raft_pb2.ExchangeRequest) -> bool:
-        """Whether a frame needs no turn of its own: it acknowledges what is committed already."""
+        """Return whether a frame needs no immediate step: it only acknowledges committed
+        entries.
+        """
         for envelope in frame.envelopes:
             led, reply = self._led(envelope.group), envelope.append_reply
             if led is None or not reply.success or led.transfers.pending or led.reads.pending:
@@ -158,15 +167,15 @@ class Host:
         return not (frame.HasField("heartbeat") or frame.HasField("heartbeat_ack"))
 
     def _touch(self, group: Group) -> None:
-        """It gets its turn at the end of this step."""
+        """Mark a group to be advanced at the end of this step."""
         self._touched[group.id] = group
 
     def _guard(self, group: Group, work: Callable[..., None], *arguments: object) -> None:
-        """One group's exception stops that replica, loudly, and not its neighbours."""
+        """Run `work` for one group. An exception stops and reports that replica, but no other."""
         try:
             work(*arguments)
         except DamagedEntryError:
-            pass  # as if the message had been lost: it is sent again
+            pass  # Treat the corrupt message as lost; the leader sends it again.
         except Exception as error:  # noqa: BLE001  # whatever it is, the neighbours go on
             self.remove_group(group.id)
             self._stopped.append(Stopped(group.id, f"{type(error).__name__}: {error}"))
@@ -177,22 +186,24 @@ class Host:
             self._snapshots_taken += group.snapshots_taken
             group.snapshots_taken.clear()
 
-    # ---- 1. what is on disk ---------------------------------------------------------------------
+    # ---- 1. durable writes -----------------------------------------------------------------------
 
     def _on_durable(self, durable: int) -> None:
         if durable > self._sequence:
             raise AssertionError(
-                f"{durable} cannot be durable: only {self._sequence} was handed out"
+                f"write sequence {durable} cannot be durable: the last one issued is "
+                f"{self._sequence}"
             )
         self._durable = max(self._durable, durable)
         while self._unflushed and self._unflushed[0][0] <= self._durable:
             _, group, since_s = self._unflushed.popleft()
             self._flush_s = max(surroundings.now - since_s, FLUSH_MEMORY * self._flush_s)
             group.journal.on_durable(self._durable)
-            if self._groups.get(group.id) is group:  # else it was removed meanwhile
+            # Otherwise the group was removed in the meantime.
+            if self._groups.get(group.id) is group:
                 self._touch(group)
 
-    # ---- 2. events ------------------------------------------------------------------------------
+    # ---- 2. events -------------------------------------------------------------------------------
 
     def _handle(self, event: Event) -> None:
         match event:
@@ -223,7 +234,8 @@ class Host:
         if group is not None:
             self._touch(group)
             self._guard(group, group.handle, event)
-        if event.group not in self._groups:  # it never was here, or has stopped over this
+        # The group was never here, or this event has stopped it.
+        if event.group not in self._groups:
             self._refuse(event)
 
     def _refuse(self, event: GroupEvent) -> None:
@@ -233,19 +245,19 @@ class Host:
             case ReadIndex():
                 self._outcomes.append(ReadRefused(event.token, event.group, 0))
             case ChangeConfiguration():
-                reason = "no replica of this group is here"
+                reason = "this node has no replica of the group"
                 self._outcomes.append(ChangeRefused(event.token, event.group, reason))
             case SnapshotArrived(group, _, generation, base):
                 self._snapshots_taken.append(
                     SnapshotTaken(group, generation, base.index, installed=False)
                 )
             case _:
-                pass  # nobody waits for an answer
+                pass  # No caller waits for the outcome of the other events.
 
     def _receive(self, event: Received) -> None:
         session = self._sessions.get(event.peer, -1)
         if event.session < session:
-            return  # from a connection that has been replaced
+            return  # The frame comes from a connection that has been replaced.
         if event.session > session:
             self._sessions[event.peer] = event.session
             self._keep_heard(event.peer)
@@ -278,19 +290,24 @@ class Host:
                 incoming.unfollowed.discard(number)
 
     def _keep_heard(self, peer: NodeNumber) -> None:
-        """Before what a peer says it leads is replaced."""
+        """Save the last leader contact of each group that a peer leads, before its set is
+        replaced.
+        """
         incoming = self._peers.incoming.get(peer)
         for number in incoming.led if incoming is not None else ():
             if number in self._groups:
                 self._groups[number].election.keep_heard()
 
-    # ---- 3. what is due -------------------------------------------------------------------------
+    # ---- 3. timers -------------------------------------------------------------------------------
 
     def _touch_due_groups(self) -> None:
-        """Heartbeats may have put off when a group is due since that was asked."""
+        """Mark the groups whose timers have expired, unless a heartbeat has extended the
+        deadline.
+        """
         for number in self._timers.take(surroundings.now):
             if number in self._touched:
-                continue  # it has its turn; and it may be half way to another role
+                # It will be advanced anyway, and it may be in the middle of a role change.
+                continue
             group = self._groups[number]
             due_s = group.due_s()
             if due_s > surroundings.now:
@@ -299,12 +316,15 @@ class Host:
                 self._touch(group)
 
     def _watch_disk(self) -> None:
-        """A hung disk must not keep its leaders: followers have the entries, since those travel
-        while the leader flushes. So it hands over, sends no heartbeats, and gives no pre-votes.
+        """Detect a hung disk, so that this node gives up leadership of its groups.
+
+        The followers have the entries, because entries are sent while the leader flushes. A node
+        with a hung disk transfers leadership, sends no heartbeats and grants no pre-votes.
         """
         waited_s = surroundings.now - self._unflushed[0][2] if self._unflushed else 0.0
         hung = waited_s > self._settings.disk_hung_s
-        if hung or self._disk_hung:  # nearly never: no walk over all groups else
+        # This is rare, so the common case does not iterate over all groups.
+        if hung or self._disk_hung:
             self._disk_hung = hung
             for group in self._groups.values():
                 group.raft.disk_hung = hung
@@ -321,7 +341,7 @@ class Host:
         if committed is not None:
             self._committed.append(committed)
 
-    # ---- 4. Ready -------------------------------------------------------------------------------
+    # ---- 4. Ready --------------------------------------------------------------------------------
 
     def _ready(self) -> Ready:
         writes = self._take_writes()
@@ -346,7 +366,7 @@ class Host:
             changed=tuple(changed),
             stopped=tuple(self._stopped),
             snapshots_wanted=tuple(snapshots_wanted),
-            # A replica that has stopped since has written nothing.
+            # A replica that stopped during this step has written nothing.
             snapshots_taken=tuple(
                 taken if taken.group in self._groups else replace(taken, installed=False)
                 for taken in self._snapshots_taken
@@ -370,7 +390,7 @@ class Host:
         return tuple(writes)
 
     def _is_news(self, status: GroupStatus) -> bool:
-        """Whether a group has another leader or term than was reported."""
+        """Record a group's status, and return whether its leader or term has changed."""
         before = self._reported.get(status.group)
         if before is not None and (before.leader, before.term, before.leading) == (
             status.leader,
@@ -393,7 +413,7 @@ class Host:
         self._timers.set(group.id, min(soon_s, max(next_tick_s, group.due_s())))
 
     def _frames(self) -> list[tuple[NodeNumber, raft_pb2.ExchangeRequest]]:
-        """Envelopes that may leave, heartbeats and their answers, a frame or more per peer."""
+        """Return the frames to send: released envelopes, heartbeats and their acknowledgements."""
         frames = Frames()
         for envelope in self._awaiting_flush.take(self._durable):
             peer = node_of(envelope.to_replica)
@@ -418,21 +438,21 @@ class Host:
         self._peers.led_changed = False
 
     def _led_for(self, peer: NodeNumber) -> list[tuple[GroupId, int, ReplicaId]]:
-        """What is led here that has a member at a peer."""
+        """Return the groups that this node leads and that have a member on `peer`."""
         return [
             (group.id, group.raft.term, group.replica)
             for group in self._groups.values()
             if group.raft.role == LEADER and any(node_of(n.id) == peer for n in group.raft.peers)
         ]
 
-    # ---- questions, between two turns: of a group without a replica here nothing is known --------
+    # ---- queries between steps; a group without a local replica yields a default -----------------
 
     def groups(self) -> tuple[GroupId, ...]:
         return tuple(sorted(self._groups))
 
     @property
     def full_peers(self) -> Set[NodeNumber]:
-        """Nodes whose disks are full, as they said last."""
+        """The peer nodes whose last heartbeat reported a full disk."""
         return self._peers.full
 
     def status(self, group: GroupId) -> GroupStatus | None:
@@ -440,37 +460,42 @@ class Host:
         return found.status() if found is not None else None
 
     def configuration(self, group: GroupId) -> Configuration | None:
-        """The latest in the replica's log, committed or not."""
+        """Return the latest configuration in the local replica's log, even if uncommitted."""
         found = self._groups.get(group)
         return found.raft.configuration if found is not None else None
 
     def configuration_at(self, group: GroupId, index: int) -> Configuration | None:
-        """In force at an applied index."""
+        """Return the configuration that was in effect at an applied log index."""
         found = self._groups.get(group)
         return found.journal.configuration_at(index) if found is not None else None
 
     def leader_heard_s(self, group: GroupId) -> float:
-        """When a follower last heard its leader, on the host's clock; long ago when never."""
+        """Return the time of the local replica's last contact with its leader.
+
+        The time is on the host's clock, and lies far in the past if there was no contact.
+        """
         found = self._groups.get(group)
         return found.election.leader_heard_s() if found is not None else -math.inf
 
     def log_end(self, group: GroupId) -> tuple[int, int]:
-        """Term and index of the last entry."""
+        """Return the term and the index of the last entry in a group's log."""
         found = self._groups.get(group)
         return found.journal.end if found is not None else (0, 0)
 
     def log_bytes(self, group: GroupId) -> int:
-        """About what the log takes, without bodies."""
+        """Return the approximate size of a group's log, without message bodies."""
         found = self._groups.get(group)
         return found.journal.sizes.size_bytes if found is not None else 0
 
     def has_committed_more(self, group: GroupId) -> bool:
-        """Whether entries are committed beyond those that were handed on to be applied."""
+        """Return whether a group has committed entries that were not yet passed on to be
+        applied.
+        """
         found = self._groups.get(group)
         return found is not None and found.has_committed_more
 
     def position(self, group: GroupId, applied_index: int) -> Position | None:
-        """How far the replica here is, which has applied so much."""
+        """Return the local replica's position for a QUORUM read, given its applied index."""
         found = self._groups.get(group)
         if found is None:
             return None
@@ -484,19 +509,19 @@ class Host:
             found.journal.amnesic,
         )
 
-    # ---- questions that only the leader of a group can answer ------------------------------------
+    # ---- queries that only the leader of a group can answer --------------------------------------
 
     def _led(self, group: GroupId) -> Group | None:
         found = self._groups.get(group)
         return found if found is not None and found.raft.role == LEADER else None
 
     def has_heir(self, group: GroupId) -> bool:
-        """Whether another voter is there to take over."""
+        """Return whether this node leads the group and another voter can take over leadership."""
         led = self._led(group)
         return led is not None and bool(led.followers.heirs())
 
     def match_indexes(self, group: GroupId) -> dict[int, int]:
-        """Durable index per voter, the leader's own included."""
+        """Return the last durable log index of each voter, including the leader itself."""
         led = self._led(group)
         if led is None:
             return {}
@@ -506,12 +531,12 @@ class Host:
         return matches
 
     def progress(self, group: GroupId) -> dict[int, int]:
-        """Durable index of every other member, learners too."""
+        """Return the last durable log index of every other member, including learners."""
         led = self._led(group)
         return {int(n.id): led.raft.match_index[n] for n in led.raft.peers} if led else {}
 
     def in_contact(self, group: GroupId) -> frozenset[ReplicaId]:
-        """The voters that were heard lately, the leader included."""
+        """Return the voters that responded recently, including the leader itself."""
         led = self._led(group)
         if led is None:
             return frozenset()
@@ -520,8 +545,9 @@ class Host:
 
 
 class Timers:
-    """Which groups are due, without asking each of them: one time per group, the earliest that was
-    set since it was last taken.
+    """A timer queue that finds the groups with an expired deadline without polling each group.
+
+    Each group has one deadline: the earliest that was set since its timer last expired.
     """
 
     def __init__(self) -> None:
@@ -529,13 +555,13 @@ class Timers:
         self._due_s: dict[GroupId, float] = {}
 
     def set(self, group: GroupId, due_s: float) -> None:
-        """Due at due_s, or before that if it was so already."""
+        """Set a group's deadline to `deadline_s`, unless it already has an earlier one."""
         if due_s < self._due_s.get(group, math.inf):
             self._due_s[group] = due_s
             heapq.heappush(self._heap, (due_s, group))
 
     def take(self, now: float) -> Iterator[GroupId]:
-        """Those that are due, each once; they have no time then."""
+        """Yield each group whose deadline has passed once, and clear its deadline."""
         while self._heap and self._heap[0][0] <= now:
             due_s, group = heapq.heappop(self._heap)
             if self._due_s.get(group) == due_s:

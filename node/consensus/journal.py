@@ -1,7 +1,8 @@
-"""The log of one group as pysyncobj sees it: what the engine holds, plus what this turn adds.
+"""One group's log as pysyncobj sees it: the stored entries plus those added in this step.
 
-pysyncobj looks at indexes and terms only (its replication and apply loops are corrected), so that
-is all it gets; entries travel past it. Writes collect here until the host takes them for Ready.
+With its replication and apply loops replaced, pysyncobj only looks at indexes and terms, so it
+receives only those, and the entries bypass it. Writes accumulate here until the host collects them
+for a Ready.
 """
 
 from __future__ import annotations
@@ -31,16 +32,17 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.consensus.compaction import LogSizes
 from mailraft.node.engine.records import configuration_of
 
-# Entries kept in memory behind the end of the log, for followers that keep up and for apply.
+# This many bytes of the newest entries are cached in memory, for applying them and for followers
+# that keep up.
 TAIL_BYTES_MAX = 4 * 1024 * 1024
 
-# What pysyncobj gets for an entry: (in place of its command) the index, the index, the term.
+# pysyncobj's view of an entry is (command, index, term). The index stands in for the command.
 Stub = tuple[int, int, int]
 
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """An entry that has no place in the log yet."""
+    """The contents of a log entry that has not been assigned an index and a term yet."""
 
     kind: EntryKind
     payload: bytes
@@ -48,9 +50,9 @@ class Draft:
 
 
 class Journal:
-    """Implements pysyncobj's journal protocol (its journal.Journal) over LogReader and a tail.
+    """Implements pysyncobj's journal interface on top of a LogReader and an in-memory tail.
 
-    Positions in __getitem__ count from the base entry, which is always there, as pysyncobj expects.
+    As pysyncobj expects, positions in `__getitem__` count from the base entry, which always exists.
     """
 
     def __init__(self, group: GroupId, stored: StoredLog, reader: LogReader) -> None:
@@ -63,18 +65,19 @@ class Journal:
         self._tail: OrderedDict[int, Entry] = OrderedDict()
         self._tail_bytes = 0
         self.sizes = LogSizes(stored.base.index, stored.last_index, stored.log_bytes)
-        # Configurations in the log, the one at the base first.
+        # The configurations in the log, starting with the one at the base.
         self._configurations = [(stored.base.index, stored.base.configuration)]
         self._configurations.extend(stored.configurations)
         self.amnesic, self.lost = stored.amnesic, stored.lost
         self.burnt_generation = stored.burnt_generation
         self._writes: list[LogWrite] = []
         self._appending: list[Entry] = []
-        # Up to where the log is on disk; and where it will be once a write sequence is durable.
+        # `durable_index` is the last log index on disk. `_unflushed` holds the last index that each
+        # pending write sequence will make durable.
         self.durable_index = stored.last_index
         self._unflushed: deque[tuple[int, int]] = deque()
 
-    # ---- what mailraft asks ---------------------------------------------------------------------
+    # ---- the interface for mailraft --------------------------------------------------------------
 
     @property
     def base_index(self) -> int:
@@ -86,12 +89,12 @@ class Journal:
 
     @property
     def end(self) -> tuple[int, int]:
-        """Term and index of the last entry: which of two logs is longer (Raft section 5.4.1)."""
+        """The term and index of the last entry, which compare logs as in Raft section 5.4.1."""
         return self._last[2], self._last[1]
 
     @property
     def is_newborn(self) -> bool:
-        """Nothing was ever in this log, nor in one before it that is lost."""
+        """Whether this log has never had an entry and does not replace a log that was lost."""
         return not self.lost and self._last[1] == self._base_index and self._base_term == 0
 
     @property
@@ -100,7 +103,7 @@ class Journal:
 
     @property
     def configuration(self) -> Configuration:
-        """The latest in the log, committed or not (thesis section 4.1)."""
+        """The latest configuration in the log, even if uncommitted (thesis section 4.1)."""
         return self._configurations[-1][1]
 
     @property
@@ -108,11 +111,11 @@ class Journal:
         return self._configurations[-1][0]
 
     def configuration_at(self, index: int) -> Configuration:
-        """In force at an index that is not below the base."""
+        """Return the configuration in effect at `index`, which must not be below the log's base."""
         return next(found for at, found in reversed(self._configurations) if at <= index)
 
     def term(self, index: int) -> int | None:
-        """Term of an entry; None below the base, above the end."""
+        """Return the term of the entry at `index`, or None if the index is outside the log."""
         if index == self._last[1]:
             return self._last[2]
         if index == self._base_index:
@@ -123,17 +126,22 @@ class Journal:
         return entry.term if entry is not None else self._reader.term(index)
 
     def entries(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Entries first..last, from memory or disk, cut after the one that passes max_bytes."""
+        """Return the entries from `first` to `last`, ending with the one that reaches
+        `max_bytes`.
+        """
         found: list[Entry] = []
         size_bytes, index = 0, first
         while index <= last and size_bytes < max_bytes:
             entry = self._tail.get(index)
             if entry is None:
-                # The tail is contiguous up to the end: what is missing lies below it, on disk.
+                # The tail is contiguous up to the end of the log, so a missing entry is below it,
+                # on disk.
                 below_tail = min(last, next(iter(self._tail), last + 1) - 1)
                 read = self._reader.entries(index, below_tail, max_bytes - size_bytes)
                 if not read:
-                    raise LogCorruptError(f"group {self._group} has no entry {index}")
+                    raise LogCorruptError(
+                        f"the log of group {self._group} is missing entry {index}"
+                    )
                 found.extend(read)
                 size_bytes += sum(e.size_bytes for e in read)
                 index += len(read)
@@ -144,8 +152,10 @@ class Journal:
         return found
 
     def take_writes(self) -> tuple[LogWrite, ...]:
-        """This turn's writes, in program order. Nothing is read from here on until they are carried
-        out: the tail lets go what will be on disk then.
+        """Return this step's writes in program order, and trim the in-memory tail.
+
+        The caller must execute the writes before the next read, because the tail drops entries that
+        are then expected to be in the store.
         """
         self._close_append()
         writes, self._writes = tuple(self._writes), []
@@ -155,7 +165,7 @@ class Journal:
         return writes
 
     def written(self, sequence: int) -> None:
-        """The writes that were just taken go to disk as part of `sequence`."""
+        """Record that the writes just returned by `take_writes` belong to write `sequence`."""
         self._unflushed.append((sequence, self._last[1]))
 
     def on_durable(self, sequence: int) -> None:
@@ -163,7 +173,7 @@ class Journal:
             self.durable_index = max(self.durable_index, self._unflushed.popleft()[1])
 
     def compact(self, base: LogBase) -> None:
-        """Move the start of the log up to an entry that is applied."""
+        """Move the start of the log up to `base`, an entry that has been applied."""
         self._close_append()
         self._writes.append(CompactLog(self._group, base))
         above = [known for known in self._configurations if known[0] > base.index]
@@ -180,7 +190,7 @@ class Journal:
         self._writes.append(EndAmnesia(self._group))
 
     def install(self, generation: int, base: LogBase, digest: bytes) -> None:
-        """Begin anew, empty, behind a snapshot."""
+        """Discard the log and restart it, empty, after a snapshot."""
         self._close_append()
         self._writes.append(InstallSnapshot(self._group, generation, base, digest))
         self._base_index, self._base_term = base.index, base.term
@@ -192,17 +202,18 @@ class Journal:
         self._unflushed.clear()
         self.sizes = LogSizes(base.index, base.index, 0)
 
-    # ---- what pysyncobj asks --------------------------------------------------------------------
+    # ---- the interface for pysyncobj -------------------------------------------------------------
 
     def add(self, command: Draft | Entry | bytes, index: int, term: int) -> None:
         if index != self._last[1] + 1:
-            raise AssertionError(f"entry {index} cannot follow {self._last[1]}")
+            raise AssertionError(f"entry {index} cannot follow entry {self._last[1]}")
         match command:
             case Entry():
                 entry = command
             case Draft(kind, payload, bodies):
                 entry = Entry(index, term, kind, payload, bodies)
-            case _:  # pysyncobj's own no-op, at the start of a leader's term
+            # This is the no-op entry that pysyncobj appends at the start of a leader's term.
+            case _:
                 entry = Entry(index, term, EntryKind.NOOP)
         if entry.kind is EntryKind.CONFIGURATION:
             self._configurations.append((index, configuration_of(entry)))
@@ -216,7 +227,9 @@ class Journal:
         first = self._base_index + position
         previous_term = self.term(first - 1)
         if previous_term is None:
-            raise AssertionError(f"cannot truncate at {first}: nothing before it")
+            raise AssertionError(
+                f"cannot truncate the log at {first}: the preceding entry is missing"
+            )
         self._close_append()
         self._writes.append(TruncateLog(self._group, first))
         end = first - 1
@@ -244,11 +257,12 @@ class Journal:
         return self._hard_state.voted_for or None
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
-        # What was applied was committed, and is not applied again after a restart.
+        # Applied entries are known to be committed, and must not be applied again after a restart.
         return self._start_commit
 
     def setRaftCommitIndex(self, _index: int) -> None:  # noqa: N802
-        return  # the applied index is durable with its effects; the rest is learnt from the leader
+        # The applied index is stored with the effects, and the leader resends the commit index.
+        return
 
     def onOneSecondTimer(self) -> None:  # noqa: N802
         return

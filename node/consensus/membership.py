@@ -1,11 +1,13 @@
-"""Who is in the group (thesis section 4.1). pysyncobj's own membership is not used: it takes effect
-at once, by a pickled command, and can leave two majorities that do not meet.
+"""Raft membership changes (thesis section 4.1).
 
-A configuration is an entry of the log, in force from the moment it is appended, undone when it is
-truncated, and stored in the same batch as its index, since it is the entry. One change at a time,
-of one voter at most, so that any two majorities meet. Each change names the version it expects,
-which fences a controller that has not seen the latest. A replica that is born outside the group has
-an empty configuration, and never campaigns.
+pysyncobj's own mechanism is not used. It takes effect immediately through a pickled command, and it
+can produce two disjoint majorities.
+
+A configuration is a log entry. It takes effect when it is appended, is reverted when it is
+truncated, and is stored atomically with its index because it is the entry. Only one change may be
+pending, and it adds or removes at most one voter, so that any two majorities intersect. Each change
+names the configuration version that it expects, which fences a controller with stale information. A
+replica that is created outside the group has an empty configuration and never campaigns.
 """
 
 from __future__ import annotations
@@ -18,19 +20,21 @@ from mailraft.node.consensus.raft import LEADER, Node, Raft
 from mailraft.node.consensus.replication import Followers
 
 CONFIGURATION_FORMAT = 1
-# How far behind a learner may be that is to vote: less than travels in an instant.
+# A learner can be promoted if it lags by at most this many entries, which take a moment to send.
 PROMOTION_LAG_ENTRIES = 64
 
 
 class Membership:
     def __init__(self, raft: Raft, followers: Followers) -> None:
         self._raft, self._followers = raft, followers
-        self.changed = True  # until the host has looked
+        self.changed = True  # Stays set until the group has connected the new members.
 
-    # ---- changing it -----------------------------------------------------------------------------
+    # ---- proposing a change ----------------------------------------------------------------------
 
     def change(self, wanted: ChangeConfiguration) -> int | str:
-        """Append a change: its index, or why not."""
+        """Append a configuration change, and return its log index or the reason for rejecting
+        it.
+        """
         refused = self._why_not(wanted)
         if refused:
             return refused
@@ -45,44 +49,49 @@ class Membership:
         return index
 
     def _why_not(self, wanted: ChangeConfiguration) -> str:
-        """Why a change may not be appended now; empty when it may."""
+        """Return the reason why a change cannot be appended now, or "" if it can."""
         raft, journal = self._raft, self._raft.journal
         now = raft.configuration
         if raft.role != LEADER:
-            return "this replica does not lead"
+            return "this replica is not the leader"
         if wanted.expected_version != now.version:
-            return f"version {now.version} is in force, not {wanted.expected_version}"
+            return f"the configuration has version {now.version}, not {wanted.expected_version}"
         if journal.configuration_index > raft.commit_index:
-            return "the change before is not committed"
+            return "the previous configuration change is not committed yet"
         if journal.term(raft.commit_index) != raft.term:
-            # Else an earlier leader's change may still come back (2015 erratum to the thesis).
-            return "nothing of this term is committed yet"
+            # Otherwise a change by an earlier leader could still be committed (2015 erratum to the
+            # thesis).
+            return "the leader has not committed an entry in its term yet"
         return invalid_change(now, wanted) or self._not_ready(wanted)
 
     def _not_ready(self, wanted: ChangeConfiguration) -> str:
-        """A learner is promoted only when caught up: until then it would only cost availability.
-        One that may have forgotten what it promised would do so for good (amnesia.py).
+        """Return the reason why a learner in the change cannot be promoted yet, or "" if all can.
+
+        Promoting a learner that has not caught up would only reduce availability. Promoting a
+        rejoining learner would reduce it permanently (see rejoin.py).
         """
         raft = self._raft
         for replica in set(wanted.voters) - set(raft.configuration.voters):
             match = raft.match_index.get(Node(replica), 0)
             behind = raft.journal.last_index - match
             if replica not in raft.configuration.learners:
-                return f"{replica} is no learner yet"
-            if not match:  # however short the log is: it may not even exist yet
-                return f"{replica} has not answered yet"
+                return f"replica {replica} must be added as a learner first"
+            if not match:  # However short the log is, the learner may not even exist yet.
+                return f"learner {replica} has not responded yet"
             if Node(replica) not in self._followers.heard():
-                return f"{replica} does not answer any more"
+                return f"learner {replica} has stopped responding"
             if Node(replica) in raft.uncounted:
-                return f"{replica} may have forgotten what it promised"
+                return f"learner {replica} may have lost its disk and cannot be promoted"
             if behind > PROMOTION_LAG_ENTRIES:
-                return f"{replica} lacks {behind} entries"
+                return f"learner {replica} is {behind} entries behind"
         return ""
 
-    # ---- living in it ----------------------------------------------------------------------------
+    # ---- applying a change -----------------------------------------------------------------------
 
     def adopt(self) -> None:
-        """The latest in the log counts, committed or not (thesis section 4.1)."""
+        """Switch to the latest configuration in the log, even if uncommitted (thesis section
+        4.1).
+        """
         raft = self._raft
         found = raft.journal.configuration
         if found is raft.configuration:
@@ -96,11 +105,13 @@ class Membership:
                 if node not in before:
                     self._followers.add(node)
         else:
-            raft.abandon_candidacy()  # votes of other members do not count
+            raft.abandon_candidacy()  # Votes from the previous configuration do not count.
         self.changed = raft.want_append = True
 
     def leave_if_removed(self) -> None:
-        """A leader that is no voter now leads until that is committed (thesis section 4.2.2)."""
+        """Step down once this leader's removal from the voters is committed (thesis section
+        4.2.2).
+        """
         raft = self._raft
         if (
             raft.role != LEADER
@@ -115,14 +126,14 @@ class Membership:
 
 
 def invalid_change(now: Configuration, wanted: ChangeConfiguration) -> str:
-    """What is wrong with a change, whoever leads; empty when nothing is."""
+    """Return the reason why a change is invalid under any leader, or "" if it is valid."""
     voters, learners = set(wanted.voters), set(wanted.learners)
     if not voters:
-        return "a group needs a voter"
+        return "a group needs at least one voter"
     if voters & learners:
-        return "a learner has no vote"
+        return "a replica cannot be both a voter and a learner"
     if len(voters ^ set(now.voters)) > 1:
-        return "only one voter may change at a time"
+        return "only one voter can be added or removed at a time"
     if voters == set(now.voters) and learners == set(now.learners):
-        return "nothing changes"
+        return "the new configuration is the same as the current one"
     return ""

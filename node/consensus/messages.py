@@ -1,7 +1,7 @@
-"""What goes in and out of a Host: events, messages, Ready. Immutable.
+"""The immutable inputs and outputs of a Raft host: events, outcomes and Ready.
 
-Raft messages are the protobuf envelopes of mailraft.internal.v1; entries inside them are verified
-and turned into interfaces.Entry once, here.
+Raft messages are the protobuf envelopes of mailraft.internal.v1. This module verifies the entries
+inside them and converts them to `interfaces.Entry`, once per message.
 """
 
 from __future__ import annotations
@@ -15,15 +15,16 @@ from mailraft.node.common.interfaces import Entry, EntryKind, GroupId, LogBase, 
 from mailraft.node.engine.files.checksum import entry_checksum
 
 NodeNumber = int
-Token = int  # names a proposal; chosen by the caller, unique while it is open
+# Identifies a proposal. The caller chooses it, and it is unique among pending proposals.
+Token = int
 
 
-# ---- events: what a host is told -----------------------------------------------------------------
+# ---- events: the input of a host -----------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class PeerUp:
-    """The stream to a peer is open."""
+    """An event that reports that the stream to a peer has opened."""
 
     peer: NodeNumber
 
@@ -35,7 +36,10 @@ class PeerDown:
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """One frame from a peer. `session` rises with every session that it opens to this node."""
+    """An event that delivers one frame from a peer.
+
+    `session` increases with every session that the peer opens to this node.
+    """
 
     peer: NodeNumber
     session: int
@@ -44,7 +48,7 @@ class Received:
 
 @dataclass(frozen=True, slots=True)
 class Propose:
-    """Append one entry, if this replica leads."""
+    """A request to append one entry to the log, which succeeds only on the leader."""
 
     group: GroupId
     token: Token
@@ -55,7 +59,7 @@ class Propose:
 
 @dataclass(frozen=True, slots=True)
 class AppliedUpTo:
-    """Everything handed on up to here has been applied: hand on more."""
+    """An event that reports all entries up to `index` as applied, so that more can be passed on."""
 
     group: GroupId
     index: int
@@ -63,22 +67,23 @@ class AppliedUpTo:
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """Hand leadership to another replica, if this one leads (Raft thesis section 3.10)."""
+    """A request that the leader transfer leadership to another replica (thesis section 3.10)."""
 
     group: GroupId
-    target: ReplicaId  # 0: the voter that is furthest ahead
+    target: ReplicaId  # 0 selects the voter with the longest matching log.
 
 
 @dataclass(frozen=True, slots=True)
 class Retire:
-    """This node is about to stop: hand over whatever it leads, and lead nothing any more. It still
-    votes.
+    """An event that announces the shutdown of this node.
+
+    The node transfers leadership of all its groups and no longer campaigns, but it still votes.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class ReadIndex:
-    """Find an index that holds everything committed before this event (Raft thesis section 6.4)."""
+    """A request for a log index that covers everything committed so far (thesis section 6.4)."""
 
     group: GroupId
     token: Token
@@ -86,10 +91,11 @@ class ReadIndex:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotArrived:
-    """A snapshot is on this disk, whole, under a generation that is not live yet; that number was
-    never given before, so it tells which life of the replica here the snapshot is for.
+    """An event that reports a complete snapshot on disk, under a generation that is not live yet.
 
-    `base` is the last entry whose effects are in it; `digest` over all effects up to there.
+    Generation numbers are never reused, so the number identifies the incarnation of the replica
+    that the snapshot is for. `base` is the last entry whose effects the snapshot contains, and
+    `digest` covers all effects up to that entry.
     """
 
     group: GroupId
@@ -101,7 +107,10 @@ class SnapshotArrived:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotSent:
-    """A snapshot that was wanted arrived at its receiver, or did not: the host may want another."""
+    """An event that reports the end of a snapshot transfer, whether it succeeded or failed.
+
+    After this event the host may request another snapshot for the same replica.
+    """
 
     group: GroupId
     replica: ReplicaId
@@ -109,9 +118,10 @@ class SnapshotSent:
 
 @dataclass(frozen=True, slots=True)
 class ChangeConfiguration:
-    """Make these the members, if this replica leads and `expected_version` is in force.
+    """A request to change a group's members, if the configuration has `expected_version`.
 
-    Appended, or ChangeRefused. In force at once; done when that entry is committed.
+    Only the leader accepts it. The outcome is ProposalAppended or ChangeRejected. The change takes
+    effect when it is appended, and is complete when its entry is committed.
     """
 
     group: GroupId
@@ -121,7 +131,7 @@ class ChangeConfiguration:
     learners: tuple[ReplicaId, ...] = ()
 
 
-# For one group, which they name.
+# These events each apply to the one group that they name.
 GroupEvent = (
     ChangeConfiguration
     | Propose
@@ -134,12 +144,12 @@ GroupEvent = (
 Event = GroupEvent | PeerUp | PeerDown | Received | Retire
 
 
-# ---- Ready: what a host wants done ---------------------------------------------------------------
+# ---- Ready: the output of a host -----------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Appended:
-    """A proposal has a place in this leader's log. It may still be lost."""
+    """The outcome of a proposal that is now in the leader's log, but is not committed yet."""
 
     token: Token
     group: GroupId
@@ -149,7 +159,7 @@ class Appended:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """A proposal was not appended anywhere: this replica does not lead."""
+    """The outcome of a proposal that was not appended because this replica is not the leader."""
 
     token: Token
     group: GroupId
@@ -158,7 +168,7 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True)
 class Discarded:
-    """Another entry was committed in a proposal's place: it will never be applied."""
+    """The outcome of a proposal that will never be applied: another entry has taken its index."""
 
     token: Token
     group: GroupId
@@ -166,7 +176,7 @@ class Discarded:
 
 @dataclass(frozen=True, slots=True)
 class ReadReady:
-    """Once `index` is applied here, a local read is linearizable."""
+    """The result of a ReadIndex request: once `index` is applied, a local read is linearizable."""
 
     token: Token
     group: GroupId
@@ -175,7 +185,10 @@ class ReadReady:
 
 @dataclass(frozen=True, slots=True)
 class ReadRefused:
-    """No leader, or it changed: ask again, or there."""
+    """The outcome of a ReadIndex request that failed because the leader is unknown or changed.
+
+    The caller can retry, either here or at `leader`.
+    """
 
     token: Token
     group: GroupId
@@ -184,7 +197,7 @@ class ReadRefused:
 
 @dataclass(frozen=True, slots=True)
 class ChangeRefused:
-    """A change of the configuration was appended nowhere, and why."""
+    """The outcome of a configuration change that was not appended, with the reason."""
 
     token: Token
     group: GroupId
@@ -196,7 +209,10 @@ Outcome = Appended | Rejected | Discarded | ReadReady | ReadRefused | ChangeRefu
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """Entries to apply, in order, exactly once; the next ones come after AppliedUpTo."""
+    """Committed entries that the caller must apply in order, exactly once.
+
+    The next entries follow after the caller has sent AppliedUpTo.
+    """
 
     group: GroupId
     entries: tuple[Entry, ...]
@@ -204,11 +220,11 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class GroupStatus:
-    """A replica's place in its group, as it sees it."""
+    """A replica's view of its Raft group: leader, term, commit index and last log index."""
 
     group: GroupId
     replica: ReplicaId
-    leader: ReplicaId  # 0: unknown
+    leader: ReplicaId  # 0 if the leader is unknown.
     term: int
     leading: bool
     commit_index: int
@@ -217,7 +233,9 @@ class GroupStatus:
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """A replica met something it must not survive (a damaged log, a broken promise)."""
+    """A report that a replica stopped on a fatal error, such as a corrupt log or a Raft
+    violation.
+    """
 
     group: GroupId
     reason: str
@@ -225,7 +243,7 @@ class Stopped:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotWanted:
-    """Send a snapshot of the group to a replica; SnapshotSent says when that is over."""
+    """A request to send a snapshot of a group to a replica, answered with a SnapshotSent event."""
 
     group: GroupId
     replica: ReplicaId
@@ -233,8 +251,11 @@ class SnapshotWanted:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotTaken:
-    """What became of a SnapshotArrived. Installed: by the writes of this Ready; views of the group
-    and all that is known of its log are void. Else its generation is to be dropped.
+    """The outcome of a SnapshotArrived event.
+
+    If `installed` is true, the writes of this Ready install the snapshot, which invalidates all
+    views of the group and everything known about its log. Otherwise the caller must drop the
+    snapshot's generation.
     """
 
     group: GroupId
@@ -245,10 +266,11 @@ class SnapshotTaken:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """What one turn wants done: write `writes` in order, send `messages`, apply `committed`.
+    """The work that one Raft step asks its caller to do.
 
-    `sequence` names the writes of this turn and before; messages that rest on them stay in the
-    host until a later step is told that they are durable.
+    The caller executes `writes` in order, sends `messages` and applies `committed`. `sequence`
+    identifies the writes of this step and of all earlier ones. Messages that depend on those writes
+    stay in the host until a later step is notified that the writes are durable.
     """
 
     sequence: int
@@ -260,36 +282,46 @@ class Ready:
     stopped: tuple[Stopped, ...]
     snapshots_wanted: tuple[SnapshotWanted, ...] = ()
     snapshots_taken: tuple[SnapshotTaken, ...] = ()
-    soon_s: float = math.inf  # when a turn is wanted that must not wait for the next tick
+    soon_s: float = math.inf  # The time of a step that cannot wait for the next tick.
 
 
 # ---- entries on the wire -------------------------------------------------------------------------
 
 
 class DamagedEntryError(ValueError):
-    """An entry's checksum does not match what arrived."""
+    """A received log entry does not match its checksum, or has an unknown kind."""
 
 
 def entry_to_wire(entry: Entry, into: raft_pb2.LogEntry | None = None) -> raft_pb2.LogEntry:
-    """into: an empty one that is part of its message already, which saves copies of the bodies."""
+    """Convert a log entry to its protobuf form, with a checksum.
+
+    `into` can be an empty LogEntry that already belongs to its parent message, which avoids copying
+    the bodies.
+    """
     wire = raft_pb2.LogEntry() if into is None else into
     wire.index, wire.term = entry.index, entry.term
-    wire.kind = raft_pb2.EntryKind.ValueType(entry.kind)  # same numbers, tested
+    # A test checks that both enums use the same numbers.
+    wire.kind = raft_pb2.EntryKind.ValueType(entry.kind)
     wire.payload, wire.crc32c = entry.payload, entry_checksum(entry)
     wire.bodies.extend(entry.bodies)
     return wire
 
 
 def entries_from_wire(wire: Iterable[raft_pb2.LogEntry]) -> list[Entry]:
-    """Raises DamagedEntryError on a checksum that does not match or a kind nobody knows."""
+    """Convert protobuf log entries to Entry objects, and verify their checksums.
+
+    Raises DamagedEntryError if a checksum does not match or the kind of an entry is unknown.
+    """
     entries = []
     for sent in wire:
         try:
             kind = EntryKind(sent.kind)
         except ValueError as error:
-            raise DamagedEntryError(f"entry {sent.index} is of unknown kind {sent.kind}") from error
+            raise DamagedEntryError(
+                f"entry {sent.index} has the unknown kind {sent.kind}"
+            ) from error
         entry = Entry(sent.index, sent.term, kind, sent.payload, tuple(sent.bodies[:]))
         if entry_checksum(entry) != sent.crc32c:
-            raise DamagedEntryError(f"entry {sent.index} arrived damaged")
+            raise DamagedEntryError(f"received entry {sent.index} does not match its checksum")
         entries.append(entry)
     return entries

@@ -1,22 +1,27 @@
-"""QUORUM reads: the one of n replicas that has applied most answers, without a leader. Pure.
+"""The rule for QUORUM reads, which are served without a leader.
 
-`covers` proves that a read shows everything that was acknowledged at QUORUM before it began:
+Of the n replicas that are queried, the one with the highest applied index serves the read. The
+functions in this module are pure. If `covers` returns true, the read includes every write that was
+acknowledged at QUORUM before the read began:
 
-1. An entry that was acknowledged was on the disks of a majority of the voters of the configuration
-   in force at its leader (Raft section 5.3), and a committed entry never leaves a log (5.4).
-2. The n replicas are a majority of the voters of one configuration, the newest in the log of each.
-   Configurations change by one voter at a time, each begun when the one before is committed and the
-   leader has committed in its own term (thesis section 4.1 and its erratum): the majorities of two
-   neighbours meet, and a configuration further on would be in the log of one of the n. So one of
-   the n holds the entry.
-3. Each replica gave its position after the read began. So its last log index is at or above that
-   entry's, and the highest of the n is, too.
-4. What is applied is a prefix of what is committed. Where it reaches the highest last index, it
-   reaches the entry.
+1. An acknowledged entry was durable on a majority of the voters of its leader's configuration (Raft
+   section 5.3), and a committed entry is never removed from a log (section 5.4).
+2. The n replicas are a majority of the voters of one configuration, which is the newest in each of
+   their logs. Configurations change by one voter at a time. A change starts only when the previous
+   one is committed and the leader has committed an entry in its own term (thesis section 4.1 and
+   its erratum). The majorities of two consecutive configurations therefore intersect, and any
+   configuration beyond the next would be in the log of one of the n replicas. Hence one of the n
+   replicas stores the entry.
+3. Each replica reported its position after the read began. The last log index of the replica that
+   stores the entry is therefore at least the entry's index, and so is the highest of the n last
+   indexes.
+4. The applied entries are a prefix of the committed entries. If the applied index reaches the
+   highest last index, the entry has been applied.
 
-A replica that may have forgotten what it acknowledged (docs/consensus.md, amnesia) counts in no
-majority. Nothing is proven of reads that fall short of this: an election leaves entries at the end
-of logs whose fate nobody knows, and they are not waited for.
+A rejoining replica (see docs/consensus.md) may have forgotten what it acknowledged, so it does not
+count towards a majority. Nothing is guaranteed for a read that does not meet these conditions. An
+election can leave entries with an unknown outcome at the end of a log, and a read does not wait for
+them.
 """
 
 from __future__ import annotations
@@ -29,24 +34,26 @@ from mailraft.node.common.interfaces import ReplicaId
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """How far a replica was at one moment."""
+    """A replica's applied index, last log index and configuration at one point in time."""
 
     replica: ReplicaId
     applied_index: int
-    last_index: int  # where its log ends, committed or not
-    configuration_version: int  # of the newest configuration in that log
+    last_index: int  # The index of the last log entry, even if it is uncommitted.
+    configuration_version: int  # The version of the newest configuration in the log.
     voters: tuple[ReplicaId, ...]
     amnesic: bool = False
 
 
 def freshest(positions: Sequence[Position]) -> Position:
-    """The one that has applied most."""
+    """Return the position with the highest applied index."""
     return max(positions, key=lambda each: each.applied_index)
 
 
 def covers(positions: Sequence[Position], index: int) -> bool:
-    """Whether a state that is applied up to `index` shows everything acknowledged at QUORUM before
-    the first of these positions was asked for.
+    """Return whether a state applied up to `index` is proven fresh enough for a QUORUM read.
+
+    If so, the state includes every write that was acknowledged at QUORUM before the first of
+    `positions` was requested.
     """
     if len({(each.configuration_version, each.voters) for each in positions}) != 1:
         return False

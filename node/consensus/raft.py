@@ -1,12 +1,12 @@
-"""One replica's Raft state as pysyncobj 0.3.17 keeps it, under the names of the paper (figure 2).
+"""One replica's Raft state in pysyncobj 0.3.17, exposed under the paper's names (figure 2).
 
-pysyncobj runs elections and terms, the voting rule, the order of a tick, the log and the command
-queue. What surrounded it is taken away: sockets, threads, files, pickle. The other modules decide
-which messages reach it, and correct what it gets wrong.
+pysyncobj provides elections and terms, the voting rule, the sequence of a tick, the log and the
+command queue. Its sockets, threads, files and use of pickle are disabled. The other modules of this
+package decide which messages reach it, and correct its defects.
 
-Private names that mailraft reads or replaces are listed once, in `Raft` and REPLACED;
-tests/unit/node/consensus/test_pysyncobj.py holds them against the installed version, so that an upgrade
-fails loudly.
+All private pysyncobj names that mailraft reads or overrides are listed in `Raft` and REPLACED.
+test_pysyncobj.py checks them against the installed version, so that an incompatible upgrade fails
+visibly.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PYSYNCOBJ_VERSION = "0.3.17"
 
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
 
-# Methods of SyncObj that Raft replaces or wraps (each says why where it does).
+# The methods of SyncObj that Raft overrides or wraps. Each override explains why.
 REPLACED = (
     "_SyncObj__applyLogEntries",
     "_SyncObj__doApplyCommand",
@@ -39,21 +39,23 @@ REPLACED = (
     "_SyncObj__tryLogCompaction",
 )
 
-# An election takes a flush at the candidate and one at the voter, each behind one under way.
+# An election needs one flush on the candidate and one on the voter, and each of them may have to
+# wait for a flush in progress.
 FLUSHES_PER_ELECTION = 4
-USUAL_FLUSH_S = 0.05  # up to here the settings' timeouts have room enough
+USUAL_FLUSH_S = 0.05  # The configured timeouts already allow for flushes of this duration.
 
 
 class Surroundings:
-    """Time and chance of the host whose turn it is: pysyncobj reads both from module globals.
+    """The clock and the random number generator of the host that is currently running a step.
 
-    One process may run many hosts (the simulator does); each sets these before it steps.
+    pysyncobj reads both from module globals. One process can run many hosts, as the simulator does,
+    so each host sets these values before it runs a step.
     """
 
     def __init__(self) -> None:
         self.now = 0.0
         self.chance = Random(0)
-        self.flush_s = 0.0  # how long a write took lately until it was durable
+        self.flush_s = 0.0  # The recent time from a write until it is durable.
 
     def enter(self, now: float, chance: Random, flush_s: float = 0.0) -> None:
         self.now, self.chance, self.flush_s = now, chance, flush_s
@@ -61,7 +63,7 @@ class Surroundings:
     def monotonic(self) -> float:
         return self.now
 
-    def random(self) -> float:  # pysyncobj calls random.random()
+    def random(self) -> float:  # pysyncobj calls random.random().
         return self.chance.random()
 
 
@@ -69,37 +71,39 @@ surroundings = Surroundings()
 
 
 class _NoPickle:
-    """Stands where pysyncobj would reach for pickle: nothing from a socket or a disk gets there."""
+    """Replaces the pickle module in pysyncobj, so that no external data is ever unpickled."""
 
     @staticmethod
     def loads(*_: object) -> NoReturn:
-        raise RuntimeError("unpickling is not part of mailraft")
+        raise RuntimeError("pysyncobj tried to use pickle, which mailraft disables")
 
     dumps = loads
 
 
 class _NoPoller:
-    """pysyncobj polls its own sockets at the end of a tick; there are none."""
+    """A no-op replacement for the socket poller that pysyncobj calls at the end of each tick."""
 
     def poll(self, _timeout: float) -> None:
         return
 
 
-# Replaced once, at import: module globals are the only seam pysyncobj offers for these.
+# Module globals are pysyncobj's only extension point for these, so they are replaced once, at
+# import time.
 syncobj.monotonicTime = surroundings.monotonic
 syncobj.random = surroundings
 syncobj.pickle = _NoPickle
-syncobj.PIPE_NOTIFIER_ENABLED = False  # two descriptors a group, never closed
+syncobj.PIPE_NOTIFIER_ENABLED = False  # It would leak two file descriptors per group.
 syncobj.createPoller = lambda _type: _NoPoller()
-syncobj.createJournal = lambda journal: journal  # conf.journalFile is the journal object
+syncobj.createJournal = lambda journal: journal  # conf.journalFile holds the journal object itself.
 
 T = TypeVar("T")
 
 
 class Private(property, Generic[T]):
-    """A private attribute of SyncObj under a readable name.
+    """A property that exposes a private attribute of SyncObj under a readable name.
 
-    A property around an attrgetter, so that reading one runs no Python: a turn reads hundreds.
+    The getter is an attrgetter, so a read executes no Python code. One step makes hundreds of
+    reads.
     """
 
     def __init__(self, name: str) -> None:
@@ -121,18 +125,20 @@ class Private(property, Generic[T]):
 
 
 class Node(int, PysyncobjNode):  # type: ignore[misc]  # pysyncobj has no types
-    """A replica by its id, as pysyncobj wants it. A number itself: a turn looks up dozens by their
-    hash, which is Python in pysyncobj's.
+    """A replica id in the form of the node object that pysyncobj expects.
+
+    The class derives from int because one step hashes dozens of nodes, and pysyncobj implements its
+    own hash in Python.
     """
 
-    id = int.real  # the property of pysyncobj's
+    id = int.real  # Overrides the `id` property of pysyncobj's Node.
 
     def __init__(self, replica: ReplicaId) -> None:
-        """The number is all there is."""
+        """Do nothing, because the integer value is the only state."""
 
 
 class Outbox(Transport):  # type: ignore[misc]  # pysyncobj has no types
-    """The transport of a replica: keeps what pysyncobj sends until it is taken."""
+    """A pysyncobj transport that buffers outgoing messages until the caller collects them."""
 
     def __init__(self) -> None:
         super().__init__(None, None, None)
@@ -151,8 +157,10 @@ class Outbox(Transport):  # type: ignore[misc]  # pysyncobj has no types
 
 
 class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
-    """What all parts of a replica share: its ids, its log, who its members are, its term and role,
-    what a leader knows of the other logs, and the envelopes that it sends.
+    """The Raft state that all components of a replica share.
+
+    It consists of the replica's ids, log, configuration, term and role, the leader's knowledge of
+    the other logs, and the outgoing envelopes.
     """
 
     term: Private[int] = Private("raftCurrentTerm")
@@ -160,14 +168,15 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     role: Private[int] = Private("raftState")
     leader_node: Private[Node | None] = Private("raftLeader")
     commit_index: Private[int] = Private("raftCommitIndex")
-    handed_index: Private[int] = Private("raftLastApplied")  # here: handed on to be applied
+    # The last index that pysyncobj has released to be applied.
+    handed_index: Private[int] = Private("raftLastApplied")
     next_index: Private[dict[Node, int]] = Private("raftNextIndex")
     match_index: Private[dict[Node, int]] = Private("raftMatchIndex")
     last_response: Private[dict[Node, float]] = Private("lastResponseTime")
     election_deadline: Private[float] = Private("raftElectionDeadline")
     append_deadline: Private[float] = Private("newAppendEntriesTime")
     transfer_in_progress: Private[bool] = Private("transferInProgress")
-    other_nodes: Private[set[Node]] = Private("otherNodes")  # the other voters
+    other_nodes: Private[set[Node]] = Private("otherNodes")  # The other voters.
     connected_nodes: Private[set[Node]] = Private("connectedNodes")
     votes_count: Private[int] = Private("votesCount")
     awaited_commits: Private[dict[int, list[Any]]] = Private("commandsWaitingCommit")
@@ -179,48 +188,49 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self.journal, self.settings = journal, settings
         self.outbox = Outbox()
         self.envelopes: list[raft_pb2.Envelope] = []
-        self.want_append = False  # followers lack something: send at the end of this turn
-        # Followers that may have forgotten what they acknowledged (amnesia.py).
+        self.want_append = False  # Set when appends should be sent at the end of this step.
+        # The rejoining followers, which may have forgotten what they acknowledged (see rejoin.py).
         self.uncounted: set[Node] = set()
-        self.disk_hung = self.retiring = False  # this node's disk; it is about to stop
+        # Whether this node's disk is hung, and whether the node is shutting down.
+        self.disk_hung = self.retiring = False
         self._accepted = False
         super().__init__(
             Node(replica),
             [],
             SyncObjConf(
-                autoTick=False,  # the host ticks: no thread a group
-                appendEntriesUseBatch=False,  # True waits for the heartbeat period
+                autoTick=False,  # The host drives the ticks, so no thread per group is needed.
+                appendEntriesUseBatch=False,  # True would delay appends until the next heartbeat.
                 journalFile=journal,
                 raftMinTimeout=settings.election_timeout_min_s,
                 raftMaxTimeout=settings.election_timeout_max_s,
                 appendEntriesPeriod=settings.heartbeat_s,
-                # A leader that hears no quorum for an election timeout steps down (thesis
-                # section 6.2); pysyncobj's default is half a minute.
+                # A leader that has no contact with a quorum for an election timeout steps down
+                # (thesis section 6.2). pysyncobj's default is 30 seconds.
                 leaderFallbackTimeout=settings.election_timeout_min_s,
                 connectionTimeout=settings.election_timeout_max_s,
                 commandsWaitLeader=False,
-                commandsQueueSize=0,  # bounded by the caller, who hands on one entry a turn
+                commandsQueueSize=0,  # The caller limits the queue by proposing one entry per step.
                 tcp_keepalive=None,
             ),
             transport=self.outbox,
         )
         self.set_members(journal.configuration)
-        # What was applied was committed: nothing is applied again after a restart.
+        # Applied entries are known to be committed, and must not be applied again after a restart.
         self.handed_index = self.commit_index
 
     def __dir__(self) -> list[str]:
-        # SyncObj looks through dir(self) for @replicated methods, reading every property.
+        # SyncObj searches dir(self) for @replicated methods, which would evaluate every property.
         return []
 
-    # ---- members --------------------------------------------------------------------------------
+    # ---- members ---------------------------------------------------------------------------------
 
     def set_members(self, configuration: Configuration) -> None:
         self.configuration = configuration
         self.is_voter = self.replica in configuration.voters
         self.other_nodes = {Node(voter) for voter in configuration.voters if voter != self.replica}
         learners = {Node(learner) for learner in configuration.learners if learner != self.replica}
-        # Ascending, so that every process walks them in one order: the other voters, and all
-        # others that get entries.
+        # `voters` holds the other voters, and `peers` all other members. Both are sorted so that
+        # every process iterates over them in the same order.
         self.voters = tuple(sorted(self.other_nodes))
         self.peers = tuple(sorted(self.other_nodes | learners))
 
@@ -249,15 +259,20 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             by_node.pop(node, None)
 
     def is_majority(self, replicas: Set[ReplicaId]) -> bool:
-        """Whether these are more than half of the voters (others among them do not count)."""
+        """Return whether `replicas` includes more than half of the voters.
+
+        Non-voters are ignored.
+        """
         voters = self.configuration.voters
         return 2 * sum(voter in replicas for voter in voters) > len(voters)
 
-    # ---- terms and roles ------------------------------------------------------------------------
+    # ---- terms and roles -------------------------------------------------------------------------
 
     @property
     def leader(self) -> ReplicaId:
-        """Replica id of the leader this replica follows or is; 0: none known."""
+        """The replica id of the current leader, which may be this replica, or 0 if it is
+        unknown.
+        """
         node = self.leader_node
         return int(node.id) if node is not None else 0
 
@@ -265,7 +280,7 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._SyncObj__setCurrentTerm(term, voted_for)
 
     def follow_nobody(self) -> None:
-        """Step down, without word of a new leader."""
+        """Become a follower that does not know the current leader."""
         self.role, self.leader_node = FOLLOWER, None
 
     def follow(self, leader: ReplicaId) -> None:
@@ -282,20 +297,27 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self.receive(last_voter, {"type": "response_vote", "term": self.term})
 
     def election_timeout_s(self) -> float:
-        """A random one, as Raft section 5.2 wants it."""
+        """Return a randomized election timeout (Raft section 5.2)."""
         return self._SyncObj__generateRaftTimeout()
 
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802  # the name pysyncobj calls
-        """A vote counts once it is on disk, at the candidate and at the voter: an election takes a
-        few flushes, and its timeout must be longer (Raft section 5.6), also where a disk is slow.
+        """Return a randomized election timeout, extended if the disk has recently been slow.
+
+        A vote counts only when it is durable on both the candidate and the voter. An election
+        therefore takes several flushes, and the timeout must be longer than that (Raft section
+        5.6).
         """
         timeout: float = super()._SyncObj__generateRaftTimeout()
         return timeout + FLUSHES_PER_ELECTION * max(0.0, surroundings.flush_s - USUAL_FLUSH_S)
 
-    # ---- messages -------------------------------------------------------------------------------
+    # ---- messages --------------------------------------------------------------------------------
 
     def send(self, to: ReplicaId, **body: Any) -> raft_pb2.Envelope:
-        """Queue one envelope; `body` is one field of Envelope.body, unless the caller fills it."""
+        """Queue an envelope for the replica `to`, and return it.
+
+        `body` sets one field of Envelope.body. Without it, the caller fills in the returned
+        envelope.
+        """
         envelope = raft_pb2.Envelope(
             group=self.group, from_replica=self.replica, to_replica=to, term=self.term, **body
         )
@@ -308,7 +330,7 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return taken
 
     def receive(self, sender: Node, message: dict[str, Any]) -> None:
-        """Hand pysyncobj a message, in its own format."""
+        """Pass a message to pysyncobj, in pysyncobj's dictionary format."""
         self._SyncObj__onMessageReceived(sender, message)
 
     def receive_entries(
@@ -320,8 +342,10 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         entries: Sequence[Entry],
         commit_index: int,
     ) -> bool:
-        """Whether the log holds `previous` (index, term). If so all behind it gives way to the
-        entries: pysyncobj removes without looking, so the caller leaves out what is held already.
+        """Pass entries to pysyncobj, and return whether the log contains `previous` (index, term).
+
+        If it does, the entries replace everything after `previous`. pysyncobj truncates without
+        comparing terms, so the caller must omit the entries that the log already has.
         """
         self.receive(
             leader,
@@ -343,21 +367,24 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         nextNodeIdx: int | None = None,  # noqa: N803  # pysyncobj's name
         success: bool = False,
     ) -> None:
-        """Here pysyncobj answers an append, with where its log happens to end; `Appends` answers
-        with what the message proves.
+        """Record whether pysyncobj accepted an append, instead of sending its reply.
+
+        pysyncobj would reply with the current end of its log. `AppendReceiver` instead replies with
+        the index up to which the message proves that the logs match.
         """
         self._accepted = success
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        """After each command pysyncobj wants to send; `Followers` does so once a turn."""
+        """Defer sending appends to the end of the step; pysyncobj would send after each command."""
         self.append_deadline = surroundings.now + self.settings.heartbeat_s
         self.want_append = True
 
-    # ---- entries --------------------------------------------------------------------------------
+    # ---- entries ---------------------------------------------------------------------------------
 
     def append(self, draft: Draft, on_discarded: Callable[[], None] | None = None) -> int:
-        """Append one entry to a leader's log: its index. `on_discarded` is called if another entry
-        is committed in its place.
+        """Append one entry to the leader's log, and return its index.
+
+        `on_discarded` is called if a different entry is committed at that index.
         """
 
         def became(_result: object, reason: int) -> None:
@@ -376,42 +403,47 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             del self.awaited_commits[covered]
 
     def tick(self) -> None:
-        """Let pysyncobj look at the time: elections, commit, stepping down, entries to apply."""
+        """Run one pysyncobj tick, which may campaign, commit, step down or release entries."""
         self._commit_before_tick = self.commit_index
         self.doTick(0.0)
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
-        """Runs between pysyncobj's commit rule and its apply loop: puts the commit index right.
+        """Correct the commit index between pysyncobj's commit rule and its apply loop.
 
-        pysyncobj counts the leader's own log before it is on disk. Its verdict is replaced by what
-        durable copies carry.
+        pysyncobj counts the leader's own log before it is durable. This method recomputes the
+        commit index from durable copies only.
         """
         if self.role == LEADER:
             index = self.quorum_index()
             if index > self._commit_before_tick and self.journal.term(index) == self.term:
-                self.commit_index = index  # Raft section 5.4.2: only an entry of the own term
+                # Only an entry of the current term is committed directly (Raft section 5.4.2).
+                self.commit_index = index
             else:
                 self.commit_index = self._commit_before_tick
         more: bool = super()._SyncObj__applyLogEntries()
         return more
 
     def quorum_index(self) -> int:
-        """Up to where a majority of the voters has the log on disk (Raft section 5.3): the
-        majority-th largest of the own durable index and the others' match indexes.
+        """Return the highest log index that is durable on a majority of voters (Raft section 5.3).
+
+        The index is computed from the leader's own durable index and the match indexes of the other
+        voters.
         """
         indexes = [0 if n in self.uncounted else self.match_index[n] for n in self.voters]
-        if self.is_voter:  # a leader that is being removed does not count itself
+        if self.is_voter:  # A leader that is being removed does not count itself.
             indexes.append(self.journal.durable_index)
         if not indexes:
-            return 0  # without voters nothing is ever committed
+            return 0  # A group without voters never commits anything.
         indexes.sort()
         return indexes[(len(indexes) - 1) // 2]
 
     def _SyncObj__doApplyCommand(self, index: int) -> int:  # noqa: N802
-        """Only the index is handed on. The entry is applied outside, where an exception stops the
-        replica; pysyncobj would go on with the next entry.
+        """Return the entry's index instead of applying the entry.
+
+        The runtime applies entries itself, so that an exception stops the replica. pysyncobj would
+        continue with the next entry.
         """
         return index
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        """There are no dumps: the state is on disk, and `Snapshots` compacts the log."""
+        """Disable pysyncobj's dumps: the state is on disk, and `Snapshots` compacts the log."""

@@ -1,11 +1,13 @@
-"""ReadIndex: a read that is linearizable and costs no log entry (Raft thesis section 6.4).
+"""ReadIndex: linearizable reads that need no log entry (Raft thesis section 6.4).
 
-The leader remembers its commit index and asks the voters whether its term is still theirs. A newer
-leader would need a majority with a higher term, and the two majorities meet: so when a majority
-says yes, asked after the read arrived, nothing newer was committed before. No clocks, no leases.
+The leader records its commit index and asks the voters whether they are still in its term. A newer
+leader would need a majority with a higher term, and any two majorities intersect. If a majority
+confirms the term after the read arrived, no newer entry can have been committed before the read.
+The protocol uses no clocks and no leases.
 
-One round is under way at a time; reads that come meanwhile share the next. A follower asks its
-leader for the index, waits until it has applied that far, and serves the read itself.
+Only one confirmation round is in progress at a time, and reads that arrive during a round share the
+next one. A follower requests the index from its leader, waits until it has applied that index, and
+serves the read itself.
 """
 
 from __future__ import annotations
@@ -20,14 +22,15 @@ from mailraft.node.consensus.messages import ReadReady, ReadRefused, Token
 from mailraft.node.consensus.raft import LEADER, Node, Raft, surroundings
 from mailraft.node.consensus.replication import Followers
 
-# Requests of one follower that a leader remembers; a follower shares one among all its readers.
+# The leader remembers this many requests per follower. A follower shares one request among all its
+# readers.
 REQUESTS_A_FOLLOWER_MAX = 8
-ALL_ASKED_EVERY = 16  # rounds
+ALL_ASKED_EVERY = 16  # Every sixteenth round queries all voters.
 
 
 @dataclass(frozen=True, slots=True)
 class _Reader:
-    """Who waits for an index: a caller here (by token), or a follower (by request)."""
+    """A party that waits for a read index: a local caller's token, or a follower's request."""
 
     replica: ReplicaId
     number: int
@@ -35,20 +38,20 @@ class _Reader:
 
 @dataclass(slots=True)
 class _Round:
-    """One question to the voters, and the readers that it is asked for."""
+    """One round of leadership confirmation, and the readers that wait for its result."""
 
     number: int
     term: int
     index: int
     voters: tuple[ReplicaId, ...]
     readers: list[_Reader]
-    again_s: float  # when whoever has not answered is asked, or asked again
+    again_s: float  # The time at which all voters that have not replied are queried.
     confirmed: set[ReplicaId] = field(default_factory=set)
 
 
 @dataclass(slots=True)
 class _Asked:
-    """A follower's question to its leader."""
+    """A pending ReadIndex request that this follower has sent to its leader."""
 
     token: Token
     leader: ReplicaId
@@ -59,12 +62,15 @@ class Reads:
     def __init__(self, raft: Raft, followers: Followers) -> None:
         self._raft, self._settings, self._followers = raft, raft.settings, followers
         self.outcomes: list[ReadReady | ReadRefused] = []
-        self._readers: list[_Reader] = []  # arrived since the round under way was asked
+        # The readers that arrived after the current round started.
+        self._readers: list[_Reader] = []
         self._round: _Round | None = None
         self._round_number = 0
-        self._quickest: list[Node] = []  # the voters that answered the round before, first first
+        # The voters that replied in the previous round, fastest first.
+        self._quickest: list[Node] = []
         self._asked: dict[int, _Asked] = {}
-        # A late answer to an earlier life of this replica must not be taken for one to this.
+        # Start at a random number, so that a late reply to an earlier process run is not mistaken
+        # for a reply to this one.
         self._request = int(surroundings.random() * (1 << 52))
 
     @property
@@ -72,13 +78,13 @@ class Reads:
         return bool(self._readers or self._round or self._asked)
 
     def due_s(self) -> float:
-        """When voters that were not asked yet are to be asked."""
+        """Return the time at which the current round queries the voters that have not replied."""
         return self._round.again_s if self._round is not None else math.inf
 
-    # ---- asking ----------------------------------------------------------------------------------
+    # ---- requesting a read index -----------------------------------------------------------------
 
     def ask(self, token: Token) -> None:
-        """Answered in `outcomes`, sooner or later, with an index or a refusal."""
+        """Request a read index. The index, or a rejection, is later added to `outcomes`."""
         if self._raft.role == LEADER:
             self._readers.append(_Reader(self._raft.replica, token))
         elif self._raft.leader:
@@ -97,7 +103,7 @@ class Reads:
             return
         reader = _Reader(sender.id, request.request)
         if reader in self._readers or (self._round is not None and reader in self._round.readers):
-            return  # asked again because the answer takes long
+            return  # The follower repeated a request that is still pending.
         waiting = [known for known in self._readers if known.replica == sender.id]
         if len(waiting) >= REQUESTS_A_FOLLOWER_MAX:
             self._readers.remove(waiting[0])
@@ -113,12 +119,15 @@ class Reads:
         else:
             self._refuse(asked.token)
 
-    # ---- the round -------------------------------------------------------------------------------
+    # ---- the confirmation round ------------------------------------------------------------------
 
     def on_confirm(self, sender: Node, message: raft_pb2.ConfirmLeader) -> None:
-        """The envelope carried this replica's very term: yes, once that is on disk."""
+        """Confirm the sender's leadership; the caller has checked that the terms are equal.
+
+        The reply is sent once the term is durable.
+        """
         if self._raft.journal.amnesic:
-            return  # it may have voted for a newer leader
+            return  # It may have voted for a newer leader before it lost its disk.
         self._raft.send(sender.id, confirm_reply=raft_pb2.ConfirmReply(round=message.round))
 
     def on_confirm_reply(self, sender: Node, term: int, reply: raft_pb2.ConfirmReply) -> None:
@@ -130,7 +139,7 @@ class Reads:
             self._quickest.append(sender)
 
     def advance(self) -> None:
-        """At the end of a turn: answer what is certain, refuse what cannot be, ask for the rest."""
+        """At the end of a step, complete or reject pending reads and start a round for the rest."""
         if self._raft.role != LEADER:
             self._refuse_readers()
             self._ask_leader_again()
@@ -149,18 +158,22 @@ class Reads:
                 surroundings.now + self._settings.read_patience_s,
             )
             self._ask(self._round, self._first_asked())
-            self._finish_round(self._round)  # a voter alone asks nobody
+            self._finish_round(self._round)  # A single voter completes the round immediately.
         elif self._round is not None and surroundings.now >= self._round.again_s:
             self._round.again_s = surroundings.now + self._settings.heartbeat_s
             self._ask(self._round, self._raft.voters)
 
     def _commit_is_of_own_term(self) -> bool:
-        """Before that, older entries may be committed of which this leader does not know yet."""
+        """Return whether this leader has committed an entry in its current term.
+
+        Until it has, older entries may be committed without the leader knowing it.
+        """
         return self._raft.journal.term(self._raft.commit_index) == self._raft.term
 
     def _first_asked(self) -> Sequence[Node]:
-        """As many voters as make a majority with this one, those that answered first lately; now
-        and then all, since who was slow may be quick by now.
+        """Return the voters to query first: the fastest ones that complete a majority.
+
+        Occasionally all voters are queried, because a slow voter may have become fast.
         """
         voters, heard = self._raft.voters, self._followers.heard()
         needed = (len(voters) + 1) // 2
@@ -177,7 +190,7 @@ class Reads:
 
     def _finish_round(self, current: _Round) -> None:
         if current.term != self._raft.term or current.voters != self._raft.configuration.voters:
-            # Led, lost and led again within a turn; or other majorities count now.
+            # Leadership was lost and regained within one step, or the voters have changed.
             self._readers = current.readers + self._readers
             self._round = None
             return
@@ -197,7 +210,7 @@ class Reads:
         else:
             self._refuse(reader.number)
 
-    # ---- when it does not work out ---------------------------------------------------------------
+    # ---- rejections and retries ------------------------------------------------------------------
 
     def _refuse(self, token: Token) -> None:
         self.outcomes.append(ReadRefused(token, self._raft.group, self._raft.leader))

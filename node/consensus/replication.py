@@ -1,10 +1,11 @@
-"""Replication of the log (Raft sections 5.3 and 5.4): a follower's half and a leader's.
+"""Log replication (Raft sections 5.3 and 5.4), on the follower and on the leader.
 
-pysyncobj handles an append by "delete everything after prevLogIdx, then add the entries". That is
-right exactly when the first entry conflicts with the log or lies behind its end. So `Appends`
-leaves out what is held already and hands on a message that begins at the first difference. Its
-answer says what the message proves, not where the log ends. `Followers` checks acknowledgements
-before pysyncobj sees them, and sends within a window.
+pysyncobj handles an append by deleting everything after prevLogIdx and then adding the entries.
+That is correct only if the first entry conflicts with the log or lies beyond its end.
+`AppendReceiver` therefore removes the entries that the log already has, and passes on a message
+that starts at the first difference. Its reply reports the index up to which the message proves a
+match, not the end of the log. `ProgressTracker` validates acknowledgements before pysyncobj sees
+them, and limits sending to a window.
 """
 
 from __future__ import annotations
@@ -22,22 +23,27 @@ from mailraft.node.consensus.raft import LEADER, Node, Raft, surroundings
 
 
 class ConsensusError(Exception):
-    """A promise of Raft does not hold here: the replica must stop, not go on."""
+    """A Raft safety invariant is violated, so the replica must stop."""
 
 
 class Appends:
-    """A follower's half: what an append may remove, and what it proves."""
+    """The follower side of log replication, which validates and acknowledges appends."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self._proven: tuple[int, int] = (0, 0)  # a term, and the index that its leader has proven
+        # A term, and the index up to which its leader has proven that the logs match.
+        self._proven: tuple[int, int] = (0, 0)
 
     def proven_in_term(self, term: int) -> int:
-        """Up to where the leader of a term has proven this log to be its own."""
+        """Return the index up to which this log is proven to match that of the leader of `term`."""
         return self._proven[1] if self._proven[0] == term else 0
 
     def receive(self, sender: Node, term: int, message: raft_pb2.AppendEntries) -> None:
-        """Raises ConsensusError, or DamagedEntryError for the message alone."""
+        """Process an AppendEntries message from the leader, and queue the reply.
+
+        Raises ConsensusError if the replica must stop, or DamagedEntryError if only this message is
+        corrupt.
+        """
         raft, journal = self._raft, self._raft.journal
         if raft.role == LEADER and term == raft.term:
             raise ConsensusError(f"two leaders in term {term}: {raft.replica} and {sender.id}")
@@ -45,10 +51,13 @@ class Appends:
         previous, previous_term = message.prev_log_index, message.prev_log_term
         for expected, entry in enumerate(entries, previous + 1):
             if entry.index != expected:
-                raise ConsensusError(f"append with a gap at {expected}: got {entry.index}")
+                raise ConsensusError(
+                    f"the append has a gap: expected entry {expected}, got {entry.index}"
+                )
         proven = max(previous + len(entries), journal.base_index)
         if previous < journal.base_index:
-            # Below the base all is committed, so it matches (Raft 5.4, leader completeness).
+            # Entries below the base are committed, so they match (leader completeness, Raft section
+            # 5.4).
             entries = [entry for entry in entries if entry.index > journal.base_index]
             previous, previous_term = journal.base_index, journal.term(journal.base_index) or 0
         matches = journal.term(previous) == previous_term
@@ -65,14 +74,17 @@ class Appends:
             self._proven = (term, max(self.proven_in_term(term), proven))
             self.accept(sender, proven)
         else:
-            # Committed entries never conflict, so from there on the leader finds common ground.
+            # Committed entries never conflict, so the leader can resume just after the commit
+            # index.
             self._answer(sender, raft_pb2.AppendReply(retry_index=raft.commit_index + 1))
 
     def _skip_known(self, previous: int, entries: list[Entry]) -> tuple[int, int, list[Entry]]:
-        """Only the first entry whose term differs may remove anything (Raft section 5.3): a message
-        that arrives late or twice must not take away what was acknowledged since.
+        """Drop the entries that the log already has from the start of an append.
 
-        Returns where the message really begins for this log: its first conflict, or behind the end.
+        Only an entry with a different term may truncate the log (Raft section 5.3). A delayed or
+        duplicated message must not remove entries that were acknowledged since. Returns the
+        previous index, the previous term and the remaining entries, which start at the first
+        conflict or after the end of the log.
         """
         journal = self._raft.journal
         for position, entry in enumerate(entries):
@@ -80,8 +92,8 @@ class Appends:
             if own_term != entry.term:
                 if entry.index <= self._raft.commit_index:
                     raise ConsensusError(
-                        f"entry {entry.index} is committed in term {own_term}, "
-                        f"and sent in {entry.term}"
+                        f"entry {entry.index} is committed with term {own_term}, but the "
+                        f"leader sent it with term {entry.term}"
                     )
                 return previous, journal.term(previous) or 0, entries[position:]
             previous = entry.index
@@ -89,7 +101,7 @@ class Appends:
         return end, end_term, []
 
     def accept(self, leader: Node, index: int) -> None:
-        """Acknowledge the leader's log up to an index: sent once that is on disk."""
+        """Acknowledge the leader's log up to `index`. The reply is sent once the log is durable."""
         self._answer(leader, raft_pb2.AppendReply(success=True, match_index=index))
 
     def _answer(self, leader: Node, reply: raft_pb2.AppendReply) -> None:
@@ -100,17 +112,19 @@ class Appends:
 
 @dataclass(slots=True)
 class Progress:
-    """What a leader knows of one follower's sends."""
+    """The leader's flow control state for one follower."""
 
-    probing: bool = True  # one message at a time until one is acknowledged
-    waiting_since: float | None = None  # oldest send without an answer
-    in_flight: deque[tuple[int, int]] = field(default_factory=deque)  # (last index, bytes)
+    probing: bool = True  # Send one message at a time until one is acknowledged.
+    waiting_since: float | None = None  # The start of the current wait for an acknowledgement.
+    # Each item is (last index, size in bytes).
+    in_flight: deque[tuple[int, int]] = field(default_factory=deque)
     in_flight_bytes: int = 0
     commit_sent: int = 0
     commit_known: int = 0
-    commit_due_s: float | None = None  # when the commit index goes out though no entry does
-    sent_behind: int = 0  # what the last append named as the entry before
-    awaits_snapshot: bool = False  # what it needs next is not in the log any more
+    # The time at which the commit index is sent if no entry has carried it by then.
+    commit_due_s: float | None = None
+    sent_behind: int = 0  # The prev_log_index of the last append.
+    awaits_snapshot: bool = False  # The next entry that the follower needs has been compacted.
 
     def reset(self) -> None:
         self.probing, self.waiting_since, self.awaits_snapshot = True, None, False
@@ -131,7 +145,7 @@ class Progress:
 
 
 class Followers:
-    """A leader's half: how far each follower is, who is heard, and what is sent."""
+    """The leader side of log replication, which tracks the followers and sends them entries."""
 
     def __init__(self, raft: Raft, peers: Peers) -> None:
         self._raft, self._settings, self._peers = raft, raft.settings, peers
@@ -145,7 +159,10 @@ class Followers:
         return found
 
     def begin_leading(self) -> None:
-        """Raft figure 2, volatile state on leaders. pysyncobj does it for voters."""
+        """Initialize the leader's volatile state after an election (Raft figure 2).
+
+        pysyncobj initializes the voters, so this method adds only the learners.
+        """
         raft = self._raft
         if raft.role == LEADER and self._led_term != raft.term:
             self._led_term, self._progress = raft.term, {}
@@ -154,31 +171,35 @@ class Followers:
                     self.add(node)
 
     def add(self, node: Node) -> None:
-        """It gets entries from now on; an append finds out what it holds."""
+        """Start replicating to a new member. The first append probes what its log contains."""
         self._raft.track_follower(node)
 
     def remove(self, node: Node) -> None:
-        """It is no member any more."""
+        """Stop replicating to a replica that has left the configuration."""
         self._raft.untrack_follower(node)
         self._progress.pop(node, None)
 
     def forget_acknowledged(self, node: Node) -> None:
-        """It has begun anew, with nothing."""
+        """Forget what a follower has acknowledged, because it has restarted with an empty disk."""
         raft = self._raft
         raft.uncounted.add(node)
         raft.reset_indexes(node)
         self.ask_again(node)
 
     def ask_again(self, node: Node) -> None:
-        """An append is to find out what it holds."""
+        """Return a follower to the probe state, so that an append finds out what its log
+        contains.
+        """
         self.progress(node).reset()
         self._raft.want_append = True
 
-    # ---- acknowledgements -----------------------------------------------------------------------
+    # ---- acknowledgements ------------------------------------------------------------------------
 
     def on_append_reply(self, sender: Node, term: int, reply: raft_pb2.AppendReply) -> None:
-        """It counts in the term that it answers: one of an earlier term may speak of entries that
-        were overwritten since.
+        """Update a follower's progress from its reply to an append.
+
+        Only a reply of the current term counts, because an older reply may refer to entries that
+        have been overwritten since.
         """
         raft = self._raft
         if raft.role != LEADER or term != raft.term:
@@ -189,7 +210,7 @@ class Followers:
         before = raft.next_index[sender]
         if not reply.success:
             progress.reset()
-            # Asked whether it holds the start of this log, it said no.
+            # A follower that rejects an append at the base of this log needs a snapshot.
             base = raft.journal.base_index
             progress.awaits_snapshot = progress.sent_behind == base and reply.retry_index <= base
             first = self._first_unproven(sender)
@@ -197,7 +218,10 @@ class Followers:
             raft.want_append = True
             return
         if reply.match_index > raft.journal.last_index:
-            raise ConsensusError(f"{sender.id} acknowledges {reply.match_index}, beyond the end")
+            raise ConsensusError(
+                f"replica {sender.id} acknowledged index {reply.match_index}, which is beyond "
+                "the end of the log"
+            )
         raft.receive(
             sender,
             {
@@ -207,25 +231,33 @@ class Followers:
                 "success": True,
             },
         )
-        # pysyncobj goes back to what was acknowledged, and would send again what is in flight.
+        # pysyncobj moves the next index back to the acknowledged entry, which would resend the
+        # entries in flight.
         raft.next_index[sender] = max(before, reply.match_index + 1)
         progress.acknowledged(reply.match_index)
         progress.commit_known = max(progress.commit_known, reply.commit_index)
         raft.want_append = True
 
     def _first_unproven(self, node: Node) -> int:
-        """Match indexes start at 0, where a log starts at its base."""
+        """Return the first retained log index that is not known to match the follower's log.
+
+        A match index starts at 0, whereas the log starts at its base.
+        """
         return max(self._raft.match_index[node], self._raft.journal.base_index) + 1
 
     def is_settled_by(self, replica: int, match_index: int) -> bool:
-        """Whether nothing is to be committed or sent at once when a follower acknowledges this."""
+        """Return whether an acknowledgement of `match_index` requires no immediate commit or
+        send.
+        """
         progress = self._progress.get(Node(replica))
         if progress is None or (progress.commit_due_s or 0.0) <= surroundings.now:
             return False
         return match_index == self._raft.commit_index == self._raft.journal.last_index
 
     def all_caught_up(self) -> bool:
-        """Every connected follower holds the whole log and knows that it is committed."""
+        """Return whether every connected follower has the whole log and the current commit
+        index.
+        """
         raft = self._raft
         connected, matches = raft.connected_nodes, raft.match_index
         last, commit = raft.journal.last_index, raft.commit_index
@@ -235,30 +267,32 @@ class Followers:
             if node in connected
         )
 
-    # ---- who is there ---------------------------------------------------------------------------
+    # ---- follower liveness -----------------------------------------------------------------------
 
     def count_heartbeats(self) -> None:
-        """An answered heartbeat is an answer of all groups that it was for."""
+        """Count each peer's last heartbeat acknowledgement as a response from its replica."""
         responses = self._raft.last_response
         for node, heard_s in responses.items():
             responses[node] = max(heard_s, self._peers.followed_s(node_of(node.id)))
 
     def forgive(self, silent_s: float) -> None:
-        """So much of everybody's silence does not count."""
+        """Discount `silent_s` seconds of every follower's silence, because this node was
+        stalled.
+        """
         self.count_heartbeats()
         responses = self._raft.last_response
         for node, heard_s in responses.items():
             responses[node] = min(surroundings.now, heard_s + silent_s)
 
     def heard(self) -> frozenset[Node]:
-        """Whose streams are up and who answered within an election timeout."""
+        """Return the connected followers that responded within the last election timeout."""
         self.count_heartbeats()
         since_s = surroundings.now - self._settings.election_timeout_min_s
         lately = {node for node, at_s in self._raft.last_response.items() if at_s >= since_s}
         return frozenset(lately & self._raft.connected_nodes)
 
     def fallback_s(self) -> float:
-        """When this leader steps down if none of its followers is heard until then."""
+        """Return the time at which this leader steps down unless more followers respond."""
         needed = (len(self._raft.voters) + 1) // 2
         if not needed:
             return float("inf")
@@ -268,8 +302,10 @@ class Followers:
         return answers[needed - 1] + self._settings.election_timeout_min_s
 
     def heirs(self) -> list[Node]:
-        """The other voters that can take over: connected, with nothing forgotten, and with room on
-        their disks. A node that is about to stop takes one without room too, if there is no other.
+        """Return the voters to which leadership can be transferred.
+
+        A target must be connected, must not be rejoining, and must have free disk space. A node
+        that is shutting down accepts a target with a full disk if there is no other.
         """
         raft = self._raft
         able = raft.connected_nodes - raft.uncounted
@@ -278,13 +314,13 @@ class Followers:
         return roomy or (near if raft.retiring else [])
 
     def ahead(self, nodes: Sequence[Node]) -> Node:
-        """The one of them that has the most of the log."""
+        """Return the follower among `nodes` that has the highest match index."""
         return max(nodes, key=lambda node: self._raft.match_index[node])
 
-    # ---- sending --------------------------------------------------------------------------------
+    # ---- sending ---------------------------------------------------------------------------------
 
     def send_appends(self) -> None:
-        """At the end of a turn: what each connected follower lacks, within its window."""
+        """Send each connected follower the entries that it is missing, within its send window."""
         raft = self._raft
         raft.want_append = False
         if raft.role != LEADER:
@@ -298,11 +334,13 @@ class Followers:
             return
         next_index, journal = self._raft.next_index, self._raft.journal
         if next_index[node] <= journal.base_index:
-            progress.reset()  # the log was compacted meanwhile: ask whether its start is held
+            # The needed entry was compacted, so probe whether the follower has the base of the log.
+            progress.reset()
             next_index[node] = journal.base_index + 1
         if progress.waiting_since is not None:
             if surroundings.now - progress.waiting_since > self._settings.election_timeout_min_s:
-                progress.reset()  # an answer is overdue: something was lost, begin again
+                # The acknowledgement is overdue, so assume that a message was lost and probe again.
+                progress.reset()
                 next_index[node] = self._first_unproven(node)
             elif progress.probing:
                 return
@@ -321,7 +359,9 @@ class Followers:
         previous = raft.next_index[node] - 1
         previous_term = raft.journal.term(previous)
         if previous_term is None:
-            raise ConsensusError(f"{node.id} needs entry {previous}, which is compacted")
+            raise ConsensusError(
+                f"replica {node.id} needs entry {previous}, which has been compacted"
+            )
         append = raft.send(node.id).append_entries
         append.prev_log_index, append.prev_log_term = previous, previous_term
         append.commit_index = raft.commit_index
@@ -332,10 +372,10 @@ class Followers:
         progress.commit_sent, progress.sent_behind = raft.commit_index, previous
         progress.commit_due_s = None
 
-    # ---- a commit index alone -------------------------------------------------------------------
+    # ---- sending only the commit index -----------------------------------------------------------
 
     def _owes_commit(self, progress: Progress) -> bool:
-        """Whether it is time to send the commit index alone: an entry may have carried it."""
+        """Return whether to send the commit index now, because no entry has carried it in time."""
         if min(progress.commit_sent, progress.commit_known) >= self._raft.commit_index:
             progress.commit_due_s = None
         elif progress.commit_due_s is None:
@@ -343,12 +383,12 @@ class Followers:
         return progress.commit_due_s is not None and surroundings.now >= progress.commit_due_s
 
     def hurry_commit(self, node: Node) -> None:
-        """Somebody waits at this follower for what is committed now."""
+        """Send the commit index to a follower immediately, because a read is waiting there."""
         self.progress(node).commit_due_s = surroundings.now
         self._raft.want_append = True
 
     def commit_due_s(self) -> float:
-        """When the first follower is to get a commit index alone."""
+        """Return the earliest time at which a follower must be sent the commit index."""
         due_s = math.inf
         for node in self._raft.connected_nodes:
             progress = self.progress(node)

@@ -1,4 +1,4 @@
-"""Times and sizes of consensus. Units last in names."""
+"""The timeouts and size limits of Raft. Each name ends with its unit."""
 
 from __future__ import annotations
 
@@ -9,33 +9,41 @@ from mailraft.node.consensus.compaction import CompactionLimits
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Raft section 5.6: broadcast time << election timeout << time between failures."""
+    """The timeouts and size limits of the Raft groups on a node.
+
+    The values must satisfy broadcast time << election timeout << mean time between failures (Raft
+    section 5.6).
+    """
 
     heartbeat_s: float = 0.1
-    # To a peer where nothing is led from here: it says only what clock and disk are like.
+    # The heartbeat interval for a peer that follows no group led by this node. Such a heartbeat
+    # only reports the state of the clock and the disk.
     idle_heartbeat_s: float = 1.0
     election_timeout_min_s: float = 0.4
     election_timeout_max_s: float = 0.8
-    # How long a follower waits once the stream to its leader's node broke: a leader that lives is
-    # heard within two heartbeats; the rest is chance, so that not two followers campaign at once.
+    # How long a follower waits after the stream to its leader's node broke. A live leader makes
+    # contact within two heartbeats. The remainder is random, so that two followers do not campaign
+    # at once.
     leader_lost_min_s: float = 0.2
     leader_lost_max_s: float = 0.4
-    # What of it arrives within this time was on its way before the stream broke.
+    # A message that arrives within this time after a stream broke was already in flight before.
     in_flight_s: float = 0.05
     tick_s: float = 0.05
-    # A commit index goes with the next entry; alone only when none has come for so long. A call
-    # that comes now and then costs half the messages so; a reader that waits for it asks.
+    # The commit index is sent with the next entry, or by itself if no entry follows within this
+    # time. This halves the messages of occasional writes. A reader that needs the index requests
+    # it.
     commit_notice_s: float = 0.02
-    # A read asks as many voters as make a majority, those first that answered first lately; all
-    # the others too if that takes longer than this.
+    # A read first queries the fastest voters that complete a majority. It queries the remaining
+    # voters if it has no result after this time.
     read_patience_s: float = 0.02
-    # A write that is not on disk after this long: the disk hangs, and must not keep a leader.
+    # If a write is not durable after this time, the disk counts as hung and the node gives up
+    # leadership.
     disk_hung_s: float = 1.0
 
-    # What may be on its way to one peer of one group, and what one message carries.
+    # The limit on unacknowledged bytes per group and follower, and the size limit of one message.
     send_window_bytes: int = 4 * 1024 * 1024
     message_bytes: int = 1024 * 1024
-    # What is handed on to be applied at a time.
+    # The limit on the committed entries that are passed on to be applied at a time.
     apply_bytes: int = 4 * 1024 * 1024
-    # How long the log may grow.
+    # The limits on the length of the log.
     compaction: CompactionLimits = field(default_factory=CompactionLimits)

@@ -1,7 +1,8 @@
-"""Where the log begins, and followers that need what lies before it (Raft section 7).
+"""Log compaction, and snapshots for followers that need compacted entries (Raft section 7).
 
-Both ends of a snapshot's way are here: a leader that finds a follower below its log, and a replica
-that is handed what another one had applied. The way between is the caller's.
+This module covers both ends of a snapshot transfer: the leader that finds a follower behind the
+start of its log, and the replica that installs another replica's applied state. The caller
+transfers the data.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from mailraft.node.consensus.replication import Appends, ConsensusError, Followe
 class Snapshots:
     def __init__(self, raft: Raft, appends: Appends, followers: Followers) -> None:
         self._raft, self._appends, self._followers = raft, appends, followers
-        # Snapshots on their way: to whom, and the index that the follower goes on from.
+        # The snapshots in transit: maps each receiver to the index from which it will continue.
         self._outgoing: dict[Node, int] = {}
 
-    # ---- compaction -----------------------------------------------------------------------------
+    # ---- compaction ------------------------------------------------------------------------------
 
     def compact_if_due(self, applied_index: int) -> None:
         journal = self._raft.journal
@@ -34,7 +35,7 @@ class Snapshots:
         if through is not None:
             term = journal.term(through)
             if term is None:
-                raise ConsensusError(f"entry {through} is applied, but not in the log")
+                raise ConsensusError(f"entry {through} is applied but is missing from the log")
             journal.compact(LogBase(through, term, journal.configuration_at(through)))
 
     def _needed_from(self) -> list[int]:
@@ -48,10 +49,13 @@ class Snapshots:
         ]
         return [*needed, *self._outgoing.values()]
 
-    # ---- leader: who needs a snapshot ------------------------------------------------------------
+    # ---- leader: followers that need a snapshot --------------------------------------------------
 
     def take_wanted(self, applied_index: int) -> list[SnapshotWanted]:
-        """Followers below the log that none is under way to; each until on_sent."""
+        """Request a snapshot for each connected follower that needs compacted entries.
+
+        A follower is not returned again until `on_sent` is called for it.
+        """
         raft = self._raft
         if raft.role != LEADER:
             self._outgoing.clear()
@@ -68,22 +72,25 @@ class Snapshots:
         return [SnapshotWanted(raft.group, int(node.id)) for node in wanted]
 
     def on_sent(self, replica: ReplicaId) -> None:
-        """It arrived or it failed: an append finds out where the follower is now."""
+        """Probe a follower's log after a snapshot transfer to it has succeeded or failed."""
         if self._outgoing.pop(Node(replica), None) is not None:
             self._followers.ask_again(Node(replica))
 
-    # ---- follower: one arrived -------------------------------------------------------------------
+    # ---- follower: installing a snapshot ---------------------------------------------------------
 
     def install(self, arrived: SnapshotArrived) -> bool:
-        """True when the generation is to be live: the write for it is in the journal.
+        """Install a received snapshot if necessary, and return whether it becomes the live state.
 
-        Its state was committed whoever sent it, so the sender's term decides nothing. It replaces
-        the log only where that does not hold its last entry. Where it does, all of the snapshot is
-        in the log already, and the log stays, with what lies behind: that may be acknowledged.
+        If it does, the installing write is queued in the journal. A snapshot contains only
+        committed state, so the sender's term is irrelevant. The snapshot replaces the log only if
+        the log does not contain the snapshot's last entry. Otherwise the log already covers the
+        whole snapshot and is kept, because its later entries may have been acknowledged.
         """
         raft, base = self._raft, arrived.base
         if arrived.generation <= raft.journal.burnt_generation:
-            return False  # begun for an earlier life of this replica: it proves nothing of this one
+            # The snapshot was started for an earlier incarnation, and proves nothing about this
+            # one.
+            return False
         installed = False
         if base.index > raft.commit_index:
             raft.commit_index = base.index

@@ -1,8 +1,9 @@
 """Leadership transfer that loses no request (Raft thesis section 3.10).
 
-pysyncobj hands over only if the target holds the whole log at that instant, which under load is
-never. Here the leader takes in no proposals meanwhile: they wait, at most one election timeout, and
-are then appended after all, or go back to their callers with the new leader's name.
+pysyncobj transfers leadership only if the target has the whole log at that instant, which never
+happens under load. Here the leader stops appending proposals during a transfer. The proposals wait
+for at most one election timeout. They are then either appended after all, or rejected with the id
+of the new leader.
 """
 
 from __future__ import annotations
@@ -35,7 +36,11 @@ class Transfers:
         return self._under_way is not None or bool(self._waiting)
 
     def begin(self, target: ReplicaId) -> None:
-        """If anyone can take over; 0: the voter that is furthest ahead."""
+        """Start transferring leadership to `target`, if this replica leads and the target is
+        eligible.
+
+        A target of 0 selects the eligible voter with the longest matching log.
+        """
         if self._raft.role != LEADER:
             return
         able = [node for node in self._followers.heirs() if target in (0, node.id)]
@@ -45,12 +50,14 @@ class Transfers:
             self._raft.want_append = True
 
     def begin_once(self) -> None:
-        """To whoever can take over, unless a transfer is under way."""
+        """Start a leadership transfer to any eligible voter, unless one is already in progress."""
         if self._under_way is None:
             self.begin(0)
 
     def advance(self) -> None:
-        """In each turn: ask the target to take over once it has everything, or give up."""
+        """Send TimeoutNow once the target has the whole log, or abort a transfer that has
+        failed.
+        """
         under_way, raft = self._under_way, self._raft
         if under_way is None:
             return
@@ -67,10 +74,12 @@ class Transfers:
             under_way.asked_s = surroundings.now
             raft.send(under_way.target.id, timeout_now=raft_pb2.TimeoutNow())
 
-    # ---- proposals that wait ---------------------------------------------------------------------
+    # ---- deferred proposals ----------------------------------------------------------------------
 
     def _must_wait(self) -> bool:
-        """For the end of the transfer, or for word of the new leader."""
+        """Return whether proposals must wait for the transfer to end or the new leader to be
+        known.
+        """
         if self._under_way is not None:
             return True
         return (
@@ -78,14 +87,16 @@ class Transfers:
         )
 
     def keep(self, proposal: Propose) -> bool:
-        """Whether a proposal has to wait here."""
+        """Defer a proposal if a leadership transfer requires it, and return whether it was
+        deferred.
+        """
         waits = self._must_wait()
         if waits:
             self._waiting.append(proposal)
         return waits
 
     def take_kept(self) -> list[Propose]:
-        """Those whose wait is over, in order."""
+        """Remove and return the deferred proposals in order, once they no longer have to wait."""
         if not self._waiting or self._must_wait():
             return []
         taken, self._waiting = self._waiting, []
