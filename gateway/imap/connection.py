@@ -143,8 +143,8 @@ class Connection(MailboxSession):
         except ByeError as error:
             self.out.untagged("BYE ", error.response_text())
         except asyncio.CancelledError:
-            if self.waiting and not self.out.compressed:
-                self.writer.write(b"* BYE Server shutting down\r\n")
+            if self.waiting:
+                self.out.write_unbuffered(b"* BYE Server shutting down\r\n")
             raise
         await self.out.flush()
 
@@ -207,7 +207,7 @@ class Connection(MailboxSession):
             if self.notifier is not None:
                 await self.notifier.send_events(idling)
                 self._correct_highest_modseq()
-            elif self.selected is not None:
+            elif self.selected is not None and not self.notify_used:
                 await self.send_updates(expunges=True)
         except errors.AccountNotFoundError:
             raise ByeError(ACCOUNT_DELETED) from None
@@ -298,7 +298,9 @@ class Connection(MailboxSession):
             text = await self._run_fetch(handler(self, command), command.numbers.by_uid)
         else:
             text = await handler(self, command)
-        if self.selected is not None and not isinstance(command, _READS):
+        # After NOTIFY, IDLE sends only the requested events (RFC 5465 section 4).
+        filtered = isinstance(command, c.Idle) and self.notify_used
+        if self.selected is not None and not isinstance(command, _READS) and not filtered:
             try:
                 await self.send_updates(not isinstance(command, c.Store) or command.numbers.by_uid)
             except MailraftError:

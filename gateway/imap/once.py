@@ -1,8 +1,7 @@
-"""Changes that are done once, whatever happens to the answer."""
+"""Runs a write until its outcome is known, without applying it twice."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
@@ -10,21 +9,46 @@ from mailraft.client import LevelNotMetError, errors
 from mailraft.v1 import error_pb2
 
 T = TypeVar("T")
-_GIVE_UP_S = 60.0
+_RESOLVE_DEADLINE_S = 60.0
+# These errors are results of the write itself, so they prove that it was not applied.
+_REJECTIONS = (
+    errors.AlreadyExistsError,
+    errors.EtagMismatchError,
+    errors.FeatureNotEnabledError,
+    errors.InvalidArgumentError,
+    errors.LimitReachedError,
+    errors.MailboxHasChildrenError,
+    errors.NotFoundError,
+    errors.OverQuotaError,
+)
 
 
 async def once(call: Callable[..., Awaitable[T]], *args: Any, **options: Any) -> T:
-    """The result of a change. A client that is told NO sends its mail again, and has it twice: so a
-    change whose fate is not known is repeated under its request id until it is.
+    """Call a write method of the store client, and return its result.
+
+    A mail client that gets an error sends its message again, which would store it twice if the
+    write had succeeded. If the outcome is unknown, the store client therefore gets a longer
+    deadline to retry under the same request id. Raises CommitUnknownError if that does not resolve
+    the outcome. Any other error means that the write was not applied.
     """
-    end_s = time.monotonic() + _GIVE_UP_S
-    while True:
+    try:
+        return await _accept_commit(call(*args, **options))
+    except errors.CommitUnknownError as unknown:
+        if not isinstance(unknown.detail, error_pb2.CommitUnknown):
+            raise
+        options |= {"request_id": unknown.detail.request_id, "deadline_s": _RESOLVE_DEADLINE_S}
         try:
-            return await call(*args, **options)
-        except LevelNotMetError as error:
-            result: T = error.result  # it is committed: fewer replicas than asked for have it yet
-            return result
-        except errors.CommitUnknownError as error:
-            if time.monotonic() > end_s or not isinstance(error.detail, error_pb2.CommitUnknown):
-                raise
-            options["request_id"] = error.detail.request_id
+            return await _accept_commit(call(*args, **options))
+        except _REJECTIONS:
+            raise
+        except errors.MailraftError as error:
+            raise unknown from error
+
+
+async def _accept_commit(write: Awaitable[T]) -> T:
+    """Return the result of a committed write, even if too few replicas have acknowledged it."""
+    try:
+        return await write
+    except LevelNotMetError as error:
+        result: T = error.result
+        return result

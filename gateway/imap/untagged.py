@@ -36,6 +36,7 @@ class MailboxSession:
         self.updates = Updates(mail, out)
         self.spellings = KeywordSpellings(mail, "")
         self.notifier: Notifier | None = None
+        self.notify_used = False  # After NOTIFY NONE, this is true and there is no notifier.
         self.selected: Selected | None = None
         self.enabled: set[str] = set()
         self._defer_fetch_responses = False
@@ -72,7 +73,8 @@ class MailboxSession:
 
         Some clients, such as getmail, take the first FETCH response for the one they requested.
         """
-        self._defer_fetch_responses = True
+        # With NOTIFY, a FETCH must precede the ESEARCH that it causes (RFC 5465 section 5.1).
+        self._defer_fetch_responses = self.notifier is None or not self.updates.has_contexts
         try:
             text = await fetch
         finally:

@@ -12,12 +12,13 @@ from mailraft.gateway.common.pacing import paced
 from mailraft.gateway.common.spool import SpooledMessage, SpoolFullError
 from mailraft.gateway.imap.commands.binary_parts import encode_binary_parts
 from mailraft.gateway.imap.commands.catenating import assemble, check_size
+from mailraft.gateway.imap.commands.copying import expunge_originals
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.mailbox import flags, folders, uids
 from mailraft.gateway.imap.once import once
 from mailraft.gateway.imap.settings import APPENDED_MAX, APPENDED_MAX_BYTES
-from mailraft.v1 import change_pb2, delivery_pb2
+from mailraft.v1 import change_pb2, common_pb2, delivery_pb2
 from mailraft.wire import limits
 
 if TYPE_CHECKING:
@@ -91,6 +92,16 @@ async def _upload(
 
 
 async def _append(connection: Connection, command: c.Append) -> str:
+    return _format_append_result(await _append_messages(connection, command))
+
+
+def _format_append_result(appended: common_pb2.UidSet) -> str:
+    numbers = uids.written(uids.paired(appended.ranges))
+    return f"[APPENDUID {appended.uid_validity} {numbers}] Appended"
+
+
+async def _append_messages(connection: Connection, command: c.Append) -> common_pb2.UidSet:
+    """Store the messages of an APPEND command atomically, and return their UIDs."""
     mail, account = connection.mail, connection.account
     if len(command.messages) > APPENDED_MAX:
         raise NoError(f"Too many messages in one command: the limit is {APPENDED_MAX}", "LIMIT")
@@ -117,8 +128,11 @@ async def _append(connection: Connection, command: c.Append) -> str:
             for at, each in zip(places, messages, strict=True)
         ]
         selected.made(changes)
-    numbers = uids.of(each.uid for each in places)
-    return f"[APPENDUID {places[0].uid_validity} {uids.written(numbers)}] Appended"
+    return common_pb2.UidSet(
+        mailbox_id=places[0].mailbox_id,
+        uid_validity=places[0].uid_validity,
+        ranges=uids.flat(uids.of(each.uid for each in places)),
+    )
 
 
 async def _replace(connection: Connection, command: c.Replace) -> str:
@@ -134,9 +148,10 @@ async def _replace(connection: Connection, command: c.Replace) -> str:
     page = await mail.get_messages(account, uid_set, consistency=Consistency.LINEARIZABLE)
     if not page.messages:
         raise NoError("The message to replace has been expunged", "EXPUNGEISSUED")
-    connection.out.untagged("OK ", await _append(connection, command.by))
+    appended = await _append_messages(connection, command.by)
     selected.known = None  # the expunge is a further change
-    await once(mail.expunge_messages, account, uid_set)
+    await expunge_originals(connection, uid_set, appended)
+    connection.out.untagged("OK ", _format_append_result(appended))
     return "Replaced"
 
 

@@ -53,8 +53,12 @@ class _Transfer:
         mail, account = self.connection.mail, self.connection.account
         if batch.mailbox_id == self.target.id:
             # A move within one mailbox assigns new UIDs (RFC 6851 section 3.3).
-            await self.copy(batch, moving=True)
-            await once(mail.expunge_messages, account, batch)
+            copies = _Transfer(self.connection, self.target)
+            await copies.copy(batch, moving=True)
+            if copies.new_uids:
+                new_uids = self._in_target(uids.of(copies.new_uids.values()))
+                await expunge_originals(self.connection, batch, new_uids)
+            self.new_uids |= copies.new_uids
             return
         try:
             reply = await once(mail.move_messages, account, batch, self.target.id, duplicate=True)
@@ -84,6 +88,31 @@ class _Transfer:
             uid_validity=self.target.uid_validity,
             ranges=uids.flat(ranges),
         )
+
+
+async def expunge_originals(
+    connection: Connection, originals: common_pb2.UidSet, successors: common_pb2.UidSet
+) -> None:
+    """Expunge messages that were replaced or moved, or remove their successors if that fails.
+
+    A failed command must leave the mailboxes unchanged (RFC 8508 section 3.3, RFC 9051 section
+    6.4.8). If the outcome of the expunge is unknown, the successors stay, so that nothing is lost.
+    """
+    mail, account = connection.mail, connection.account
+    try:
+        await once(mail.expunge_messages, account, originals)
+    except errors.MailboxNotFoundError:
+        pass  # The originals were deleted with their mailbox.
+    except errors.CommitUnknownError:
+        raise
+    except MailraftError:
+        try:
+            await once(mail.expunge_messages, account, successors)
+        except MailraftError as error:
+            log.warning(
+                "a failed REPLACE or MOVE of account %s left duplicates: %s", account, error
+            )
+        raise
 
 
 async def _copy_or_move(connection: Connection, command: c.Copy) -> str:

@@ -86,6 +86,21 @@ async def send_messages(
     return count
 
 
+async def send_new_message_data(
+    connection: Connection, items: Sequence[FetchItem], arrived: uids.Ranges
+) -> None:
+    """Send the unsolicited FETCH responses that a client has requested for new messages.
+
+    They always include UID with IMAP4rev2 (RFC 9051 section 7.5.2), and also MODSEQ with CONDSTORE
+    (RFC 7162 section 3.2.4).
+    """
+    required = ["UID"] if connection.enabled & {"IMAP4REV2", "CONDSTORE"} else []
+    if "CONDSTORE" in connection.enabled:
+        required.append("MODSEQ")
+    items = list(dict.fromkeys([*items, *(FetchItem(name, name) for name in required)]))
+    await send_messages(connection, arrived, items, seen=False)
+
+
 async def _send_table(
     connection: Connection, table: tables.Table, items: Sequence[FetchItem]
 ) -> None:

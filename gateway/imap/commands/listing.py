@@ -28,7 +28,7 @@ async def _list(connection: Connection, command: c.ListMailboxes) -> str:
     recursive = "RECURSIVEMATCH" in command.selection
     if recursive and "SUBSCRIBED" not in command.selection:
         raise BadError("RECURSIVEMATCH requires the SUBSCRIBED selection option")
-    if command.patterns == ("",) and not (command.selection or command.returned):
+    if command.patterns == ("",) and not (command.old or command.extended):
         connection.out.untagged(f'LIST (\\Noselect) "{SEPARATOR}" ""')
         return "LIST completed"
     patterns = matcher(command.reference, command.patterns)
@@ -53,7 +53,9 @@ async def _list(connection: Connection, command: c.ListMailboxes) -> str:
         if command.old:
             attributes = [] if path in selected else ["\\Noselect"]
         else:
-            attributes = _attributes(command, found, path, with_children)
+            attributes = _attributes(
+                command, found, path, with_children, "IMAP4REV2" in connection.enabled
+            )
         connection.out.untagged(
             f'{verb} ({" ".join(attributes)}) "{SEPARATOR}" ',
             output.mailbox(path, connection.utf8),
@@ -85,7 +87,7 @@ async def _superiors(paths: set[str]) -> set[str]:
 
 
 def _attributes(
-    command: c.ListMailboxes, found: Folders, path: str, with_children: set[str]
+    command: c.ListMailboxes, found: Folders, path: str, with_children: set[str], rev2: bool
 ) -> list[str]:
     requested = "SUBSCRIBED" in command.selection or "SUBSCRIBED" in command.returned
     subscribed = ["\\Subscribed"] if requested and path in found.subscribed else []
@@ -96,7 +98,8 @@ def _attributes(
             return [children, *subscribed, "\\NonExistent"]
         if command.selection:
             return [*subscribed, "\\NonExistent"]
-        return ["\\Noselect", "\\HasChildren", *subscribed]
+        missing = "\\NonExistent" if command.extended or rev2 else "\\Noselect"
+        return [missing, "\\HasChildren", *subscribed]
     children = "\\HasChildren" if mailbox.id in found.parent_ids else "\\HasNoChildren"
     use = folders.use_of(mailbox)
     return [children, *subscribed, *([use] if use else [])]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -11,7 +12,8 @@ from mailraft.gateway.common.pacing import Pacer, paced
 from mailraft.gateway.imap.errors import ImapError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
-from mailraft.gateway.imap.mailbox import attributes, folders, names
+from mailraft.gateway.imap.mailbox import attributes, folders, names, opening, tables
+from mailraft.gateway.imap.mailbox.selected import Selected
 from mailraft.gateway.imap.once import once
 from mailraft.v1 import common_pb2, mailbox_pb2, search_pb2
 
@@ -28,16 +30,27 @@ async def _create(connection: Connection, command: c.Create) -> str:
     path = command.mailbox.removesuffix(SEPARATOR)
     made = await folders.create(connection.mail, connection.account, path, role)
     connection.recent.claim((connection.account, made.id, made.uid_validity), made.uid_next)
-    _report_normalized_name(connection, path)
+    _report_normalized_name(connection, path, made.subscribed)
     return f"[MAILBOXID ({made.id})] CREATE completed"
 
 
-def _report_normalized_name(connection: Connection, path: str) -> None:
-    """Send the name that a new mailbox has in fact (RFC 9051 section 6.3.9.7)."""
+def _report_normalized_name(connection: Connection, path: str, subscribed: bool) -> None:
+    """Send the stored name of a new mailbox if normalization has changed the requested name."""
     normalized = names.normalize(path)
     if normalized != path and "IMAP4REV2" in connection.enabled:
-        new, old = (output.mailbox(each, connection.utf8) for each in (normalized, path))
-        connection.out.untagged(f'LIST () "{SEPARATOR}" ', new, ' ("OLDNAME" (', old, "))")
+        send_list(connection, normalized, ["\\Subscribed"] if subscribed else [], old_path=path)
+
+
+def send_list(
+    connection: Connection, path: str, name_attributes: Sequence[str], *, old_path: str = ""
+) -> None:
+    """Send an unsolicited LIST response, with OLDNAME if given (RFC 9051 section 6.3.9.7)."""
+    utf8 = connection.utf8
+    connection.out.untagged(
+        f'LIST ({" ".join(name_attributes)}) "{SEPARATOR}" ',
+        output.mailbox(path, utf8),
+        b' ("OLDNAME" (%b))' % output.mailbox(old_path, utf8) if old_path else b"",
+    )
 
 
 async def _delete(connection: Connection, command: c.Delete) -> str:
@@ -82,7 +95,7 @@ async def _rename(connection: Connection, command: c.Rename) -> str:
     subscribed = [path async for path in paced(found.subscribed) if _is_within(path, source)]
     if subscribed:
         await _keep_subscriptions(connection, sorted(subscribed))
-    _report_normalized_name(connection, requested)
+    _report_normalized_name(connection, requested, mailbox.subscribed)
     return "RENAME completed"
 
 
@@ -168,10 +181,28 @@ async def send_status(
         "APPENDLIMIT": connection.settings.message_max_bytes,
         "DELETED-STORAGE": 0,
     }
+    if "SIZE" in items and mailbox.total_messages:
+        with suppress(errors.MailboxNotFoundError):  # A concurrent DELETE must not fail a LIST.
+            values["SIZE"] = await _sum_message_sizes(connection, mailbox)
     if "DELETED-STORAGE" in items and mailbox.deleted_messages:
         values["DELETED-STORAGE"] = await _deleted_bytes(connection, mailbox)
     pairs = " ".join(f"{item} {values[item]}" for item in dict.fromkeys(items))
     connection.out.untagged("STATUS ", output.mailbox(path, connection.utf8), f" ({pairs})")
+
+
+async def _sum_message_sizes(connection: Connection, mailbox: mailbox_pb2.Mailbox) -> int:
+    """Return the sum of RFC822.SIZE over all messages of a mailbox (RFC 8438 section 3).
+
+    The store's own counter is too low for messages that are stored with bare LF line endings.
+    """
+    mail, account = connection.mail, connection.account
+    index = connection.shared.indexes.of(account, mailbox, connection.incarnation)
+    view = Selected(account, mailbox, index, read_only=True)
+    ranges, _ = await opening.read(mail, view, mailbox)
+    total_bytes = 0
+    async for table in tables.read(mail, view, ranges, ["RFC822.SIZE"]):
+        total_bytes += sum(map(int, table.columns["RFC822.SIZE"]))
+    return total_bytes
 
 
 async def _deleted_bytes(connection: Connection, mailbox: mailbox_pb2.Mailbox) -> int:

@@ -7,10 +7,9 @@ from typing import TYPE_CHECKING
 
 from mailraft.client.paths import SEPARATOR
 from mailraft.gateway.common.pacing import paced
-from mailraft.gateway.imap.commands.fetching import send_messages
-from mailraft.gateway.imap.commands.mailboxes import send_status
+from mailraft.gateway.imap.commands.fetching import send_new_message_data
+from mailraft.gateway.imap.commands.mailboxes import send_list, send_status
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import folders, uids
 from mailraft.v1 import mailbox_pb2
 
@@ -20,13 +19,13 @@ if TYPE_CHECKING:
 
 async def _notify(connection: Connection, command: c.Notify) -> str:
     if not command.groups:
-        connection.notifier = None
+        connection.notifier, connection.notify_used = None, True
         return "Notifications disabled"
     current = await folders.read(connection.mail, connection.account)
     notifier = _Notifier(connection, command.groups, current)
     if command.status:
         await notifier.send_initial_status()
-    connection.notifier = notifier
+    connection.notifier, connection.notify_used = notifier, True
     return "Notifications enabled"
 
 
@@ -85,7 +84,7 @@ class _Notifier:
 
     async def send_new_messages(self, arrived: uids.Ranges) -> None:
         if self._selected_group is not None and self._selected_group.items:
-            await send_messages(self._connection, arrived, self._selected_group.items, seen=False)
+            await send_new_message_data(self._connection, self._selected_group.items, arrived)
 
     async def _send_name_events(self, before: folders.Folders) -> None:
         """Report created, deleted and renamed mailboxes (section 5.4)."""
@@ -124,13 +123,16 @@ class _Notifier:
         """Report changes of the messages in mailboxes that are not selected (sections 5.1-5.3)."""
         previous = {it.id: it async for it in paced(before.by_path.values())}
         async for path, now in paced(self._folders.by_path.items()):
-            empty = mailbox_pb2.Mailbox(uid_next=1, highest_modseq=now.highest_modseq)
+            empty = mailbox_pb2.Mailbox(
+                uid_next=1, uid_validity=now.uid_validity, highest_modseq=now.highest_modseq
+            )
             old = previous.get(now.id, empty)
             arrived = now.uid_next - old.uid_next
             occurred = {
                 "MESSAGENEW": arrived > 0,
                 "MESSAGEEXPUNGE": now.total_messages < old.total_messages + arrived,
-                "FLAGCHANGE": now.highest_modseq != old.highest_modseq,
+                "FLAGCHANGE": now.highest_modseq != old.highest_modseq
+                or now.uid_validity != old.uid_validity,
             }
             if events := frozenset(event for event, holds in occurred.items() if holds):
                 wanted = self._filter.events(path, now.subscribed)
@@ -146,11 +148,10 @@ class _Notifier:
             attributes += ("\\NonExistent",)
         if path in self._folders.subscribed:
             attributes += ("\\Subscribed",)
-        out, utf8 = self._connection.out, self._connection.utf8
-        old = b' ("OLDNAME" (%b))' % output.mailbox(old_path, utf8) if old_path else b""
-        begin = f'LIST ({" ".join(attributes)}) "{SEPARATOR}" '
-        out.untagged(begin, output.mailbox(path, utf8), old)
-        await out.drain()
+        if mailbox is not None and (use := folders.use_of(mailbox)):
+            attributes += (use,)
+        send_list(self._connection, path, attributes, old_path=old_path)
+        await self._connection.out.drain()
 
     async def _send_status(
         self, path: str, mailbox: mailbox_pb2.Mailbox, events: frozenset[str]

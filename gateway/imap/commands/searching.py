@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from mailraft.client import MailraftError
+from mailraft.gateway.imap.commands.fetching import send_new_message_data
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.search import BAD_CHARSET, BadCharsetError, Key, walk
@@ -46,7 +48,11 @@ async def _search_and_respond(connection: Connection, command: c.Search) -> None
     if "UPDATE" in options and command.sort:
         connection.updates.refuse(connection.tag, "Updates of sorted results are not supported")
     elif "UPDATE" in options:
-        await connection.updates.add(selected, connection.tag, command.key, command.by_uid, found)
+        items = command.update_items
+        send_new = partial(send_new_message_data, connection, items) if items else None
+        await connection.updates.add(
+            selected, connection.tag, command.key, command.by_uid, found, send_new=send_new
+        )
     if "SAVE" in options:
         selected.saved = await results.select_returned(command, ordered)
     if options != {"SAVE"}:

@@ -6,12 +6,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from mailraft.client import MailraftError, errors
-from mailraft.client.paths import SEPARATOR
 from mailraft.gateway.common.pacing import Pacer, paced
 from mailraft.gateway.imap.commands.changing import expunge_deleted
+from mailraft.gateway.imap.commands.mailboxes import send_list
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import folders, opening, uids
 from mailraft.gateway.imap.mailbox.selected import Selected
 
@@ -30,6 +29,9 @@ async def _select(connection: Connection, command: c.Select) -> str:
     if command.condstore:
         connection.enabled.add("CONDSTORE")
     mailbox = await folders.find(mail, account, command.mailbox)
+    path = command.mailbox
+    if "IMAP4REV2" in connection.enabled and not path.isascii():
+        path = (await folders.read(mail, account)).resolve(path)
     index = connection.shared.indexes.of(account, mailbox, connection.incarnation)
     selected = Selected(account, mailbox, index, command.read_only)
     pacer = Pacer()
@@ -46,7 +48,10 @@ async def _select(connection: Connection, command: c.Select) -> str:
     connection.selected = selected
     out.untagged(f"{len(selected.map)} EXISTS")
     if "IMAP4REV2" in connection.enabled:
-        out.untagged("LIST () ", f'"{SEPARATOR}" ', output.mailbox(command.mailbox, True))
+        use, renamed = folders.use_of(mailbox), path != command.mailbox
+        send_list(
+            connection, path, [use] if use else [], old_path=command.mailbox if renamed else ""
+        )
     else:
         # No message is recent in a mailbox that no session has selected before.
         first = connection.recent.first(selected.key, selected.uid_next)

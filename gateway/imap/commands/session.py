@@ -173,6 +173,8 @@ async def _enable(connection: Connection, command: c.Enable) -> str:
     """Enable extensions and ignore unknown ones (RFC 5161 section 3.1)."""
     found = [name for name in dict.fromkeys(command.names) if name in _ENABLED_BY]
     for name in found:
+        if "CONDSTORE" in _ENABLED_BY[name]:
+            connection.enable_condstore()
         connection.enabled |= _ENABLED_BY[name]
     connection.out.untagged(" ".join(["ENABLED", *found]).replace("REV2", "rev2"))
     return "ENABLE completed"

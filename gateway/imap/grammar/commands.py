@@ -123,6 +123,7 @@ class ListMailboxes:
     returned: frozenset[str] = frozenset()
     status: tuple[str, ...] = ()
     old: bool = False
+    extended: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +199,8 @@ class Search:
     returned: frozenset[str] | None = None
     sort: tuple[str, ...] = ()
     partial: tuple[int, int] | None = None  # the first and last of the results (RFC 5267)
+    # The FETCH items to send for a new message that joins the results (RFC 5465 section 7).
+    update_items: tuple[FetchItem, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,8 @@ def notify(words: Scanner) -> c.Command:
     groups = [_group(words)]
     while words.skip(b" "):
         groups.append(_group(words))
+    for group in groups:
+        _validate(group, status)
     if len(groups) > _GROUPS_MAX:
         raise NoError(f"Too many event groups (maximum {_GROUPS_MAX})", "NOTIFICATIONOVERFLOW")
     if sum(group.kind.startswith("SELECTED") for group in groups) > 1:
@@ -41,17 +43,16 @@ def _group(words: Scanner) -> c.EventGroup:
         words.space()
     events = {} if words.skip(b"NONE") else dict(words.listed(lambda: _event(words)))
     words.expect(b")")
-    group = c.EventGroup(kind, tuple(names), frozenset(events), events.get("MESSAGENEW", ()))
-    _validate(group)
-    return group
+    return c.EventGroup(kind, tuple(names), frozenset(events), events.get("MESSAGENEW", ()))
 
 
-def _validate(group: c.EventGroup) -> None:
+def _validate(group: c.EventGroup, status: bool) -> None:
     """Reject the combinations that RFC 5465 forbids in sections 5, 6.1 and 8."""
     selected = group.kind.startswith("SELECTED")
-    # For other mailboxes, Dovecot accepts any message event alone, and imaptest relies
-    # on that. It is harmless there, because no sequence numbers depend on the events.
-    needs_both = selected and group.events & MESSAGE_EVENTS
+    # Dovecot accepts a single message event in NOTIFY SET STATUS for named mailboxes, and imaptest
+    # requires that. It is harmless there, because no sequence numbers depend on the events.
+    tolerated = status and group.kind == "MAILBOXES" and len(group.events) == 1
+    needs_both = group.events & MESSAGE_EVENTS and not tolerated
     if needs_both and not group.events >= {"MESSAGENEW", "MESSAGEEXPUNGE"}:
         raise BadError("These events require both MessageNew and MessageExpunge")
     if selected:

@@ -104,14 +104,18 @@ class Output:
         while self._buffer:
             data = bytes(self._buffer[:_WRITE_MAX_BYTES])
             del self._buffer[:_WRITE_MAX_BYTES]
-            if self._deflate is not None:
-                data = self._deflate.compress(data) + self._deflate.flush(zlib.Z_SYNC_FLUSH)
             if self._stream.is_closing():  # uvloop would raise RuntimeError
                 raise ConnectionResetError
-            self._stream.write(data)
+            self.write_unbuffered(data)
             await self._wait_until_writable()
             if self._buffer:
                 await self._pacer.checkpoint()
+
+    def write_unbuffered(self, data: bytes) -> None:
+        """Pass data to the transport without waiting, compressed if COMPRESS is active."""
+        if self._deflate is not None:
+            data = self._deflate.compress(data) + self._deflate.flush(zlib.Z_SYNC_FLUSH)
+        self._stream.write(data)
 
     async def _wait_until_writable(self) -> None:
         # The kernel reports a socket as writable only after a large share of its buffer was sent,

@@ -6,10 +6,11 @@ import asyncio
 import binascii
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar.fetch import fetch_items
+from mailraft.gateway.imap.grammar.fetch import FetchItem, fetch_items
 from mailraft.gateway.imap.grammar.notify import notify
 from mailraft.gateway.imap.grammar.scanner import TAG, Piece, Scanner
 from mailraft.gateway.imap.grammar.search import (
@@ -134,9 +135,9 @@ def _create(words: Scanner) -> c.Command:
     if words.skip(b" (USE "):
         uses = words.listed(words.flag, empty=True)
         words.expect(b")")
-        if len(uses) > 1:
-            raise BadError("A mailbox can have only one special use")
-        role = "".join(uses)
+        if len({use.lower() for use in uses}) > 1:
+            raise NoError("A mailbox can have only one special use", "USEATTR")
+        role = "".join(uses[:1])
     return c.Create(mailbox, role)
 
 
@@ -156,14 +157,17 @@ def _lsub(words: Scanner) -> c.Command:
 
 def _list(words: Scanner) -> c.Command:
     selection: list[str] = []
-    if words.peek(b"("):
+    extended = words.peek(b"(")
+    if extended:
         selection = words.listed(words.atom, empty=True)
         words.space()
     reference = words.mailbox()
     words.space()
+    extended |= words.peek(b"(")
     patterns = words.one_or_listed(words.pattern)
     returned: dict[str, tuple[str, ...]] = {}
     if words.skip(b" RETURN "):
+        extended = True
         returned = dict(words.listed(lambda: _returned(words), empty=True))
     unknown = {*selection} - {"SUBSCRIBED", "REMOTE", "RECURSIVEMATCH", "SPECIAL-USE"}
     unknown |= {*returned} - {"SUBSCRIBED", "CHILDREN", "STATUS", "SPECIAL-USE"}
@@ -171,13 +175,21 @@ def _list(words: Scanner) -> c.Command:
         raise BadError(f"LIST does not take {' '.join(unknown) or 'RECURSIVEMATCH alone'}")
     status = returned.get("STATUS", ())
     return c.ListMailboxes(
-        reference, tuple(patterns), frozenset(selection), frozenset(returned), status
+        reference,
+        tuple(patterns),
+        frozenset(selection),
+        frozenset(returned),
+        status,
+        extended=extended,
     )
 
 
 def _returned(words: Scanner) -> tuple[str, tuple[str, ...]]:
     name = words.atom()
-    return name, _status_items(words) if name == "STATUS" and words.skip(b" ") else ()
+    if name != "STATUS":
+        return name, ()
+    words.space()
+    return name, _status_items(words)
 
 
 def _status_items(words: Scanner) -> tuple[str, ...]:
@@ -251,27 +263,43 @@ def _message_data(words: Scanner) -> tuple[Piece | str, bool]:
     return data, binary
 
 
+class _ReturnOptions(NamedTuple):
+    """The RETURN options of SEARCH or SORT, with the arguments of PARTIAL and UPDATE."""
+
+    names: frozenset[str] | None = None
+    partial: tuple[int, int] | None = None
+    update_items: tuple[FetchItem, ...] = ()
+
+
 def _search(words: Scanner, by_uid: bool) -> c.Command:
-    returned, part = _search_returns(words)
+    returned, part, update_items = _search_returns(words)
     key = _in_charset(words, returned) if words.skip(b"CHARSET ") else search_key(words)
-    return c.Search(by_uid, key, returned, partial=part)
+    return c.Search(by_uid, key, returned, partial=part, update_items=update_items)
 
 
-def _search_returns(words: Scanner) -> tuple[frozenset[str] | None, tuple[int, int] | None]:
-    """Return the result options and the range of PARTIAL."""
+def _search_returns(words: Scanner) -> _ReturnOptions:
+    """Parse the optional RETURN clause of a SEARCH or SORT command."""
     if not words.skip(b"RETURN "):
-        return None, None
-    asked = dict(words.listed(lambda: _search_return(words), empty=True))
-    if {"ALL", "PARTIAL"} <= {*asked}:
+        return _ReturnOptions()
+    options = dict(words.listed(lambda: _search_return(words), empty=True))
+    if {"ALL", "PARTIAL"} <= {*options}:
         raise BadError("ALL and PARTIAL cannot be combined")
     words.space()
-    return frozenset({*asked} - {"CONTEXT"} or {"ALL"}), asked.get("PARTIAL")
+    return _ReturnOptions(
+        frozenset({*options} - {"CONTEXT"} or {"ALL"}),
+        options.get("PARTIAL", _ReturnOptions()).partial,
+        options.get("UPDATE", _ReturnOptions()).update_items,
+    )
 
 
-def _search_return(words: Scanner) -> tuple[str, tuple[int, int] | None]:
+def _search_return(words: Scanner) -> tuple[str, _ReturnOptions]:
     name = words.atom()
+    # The grammar of RFC 5465 has no space before the list, but its example has one.
+    if name == "UPDATE" and (words.peek(b" (") or words.peek(b"(")):
+        words.skip(b" ")
+        return name, _ReturnOptions(update_items=fetch_items(words))
     if name in ("ALL", "COUNT", "MIN", "MAX", "SAVE", "UPDATE", "CONTEXT"):
-        return name, None
+        return name, _ReturnOptions()
     if name != "PARTIAL":
         raise BadError(f"Unknown RETURN option {name}")
     words.space()
@@ -280,7 +308,7 @@ def _search_return(words: Scanner) -> tuple[str, tuple[int, int] | None]:
     first, last = sorted((one, words.number()))
     if not first:
         raise BadError("Results are counted from 1")
-    return name, (first, last)
+    return name, _ReturnOptions(partial=(first, last))
 
 
 def _cancel_update(words: Scanner) -> c.Command:
@@ -295,7 +323,7 @@ def _set_quota(_: Scanner) -> c.Command:
 
 
 def _sort(words: Scanner, by_uid: bool) -> c.Command:
-    returned, part = _search_returns(words)
+    returned, part, update_items = _search_returns(words)
     keys: list[str] = []
     reverse = ""
     for word in words.listed(words.atom):
@@ -309,7 +337,7 @@ def _sort(words: Scanner, by_uid: bool) -> c.Command:
     if not keys or reverse:
         raise BadError("REVERSE must be followed by a sort key")
     words.space()
-    return c.Search(by_uid, _in_charset(words, returned), returned, tuple(keys), part)
+    return c.Search(by_uid, _in_charset(words, returned), returned, tuple(keys), part, update_items)
 
 
 def _in_charset(words: Scanner, returned: frozenset[str] | None = None) -> Key:

@@ -15,6 +15,10 @@ LEVEL_MAX_BYTES = 255
 # than this cannot become valid in practice, so it is left unchanged.
 _NORMALIZED_MAX_CHARS = 2 * LEVEL_MAX_BYTES
 _FORBIDDEN = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
+# RFC 5198 forbids a leading byte order mark and unassigned code points. Only the permanently
+# unassigned ones are rejected, because clients may use a newer Unicode version than Python.
+_NONCHARACTERS = "".join(chr(plane << 16 | low) for plane in range(17) for low in (0xFFFE, 0xFFFF))
+_NOT_NET_UNICODE = re.compile(f"\\A\ufeff|[\ufdd0-\ufdef{_NONCHARACTERS}]")
 
 
 def normalize(path: str) -> str:
@@ -36,6 +40,8 @@ def validate(path: str) -> str:
     """Return the normalized name. Raises NoError if no mailbox can have it."""
     if not is_text(path):
         raise NoError("Mailbox name has control characters or an invalid encoding", "CANNOT")
+    if _NOT_NET_UNICODE.search(path):
+        raise NoError("Mailbox name has a byte order mark or a Unicode noncharacter", "CANNOT")
     if path.count(SEPARATOR) >= LEVELS_MAX:
         raise NoError(f"Mailbox name has more than {LEVELS_MAX} hierarchy levels", "LIMIT")
     path = normalize(path)

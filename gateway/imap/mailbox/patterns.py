@@ -8,7 +8,6 @@ from collections.abc import Iterable, Sequence
 
 from mailraft.client.paths import SEPARATOR
 from mailraft.gateway.common.special_use import INBOX
-from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox import names
 
 # Both limits apply to the sum over all patterns of a command, each with the reference.
@@ -22,13 +21,8 @@ class Patterns:
     """The patterns of one command. Matching a name takes time linear in its length."""
 
     def __init__(self, reference: str, patterns: Sequence[str]) -> None:
-        if sum(len(reference) + len(each) for each in patterns) > PATTERNS_MAX_CHARS:
-            raise NoError(f"Patterns are longer than {PATTERNS_MAX_CHARS} characters", "LIMIT")
-        canonical = {names.normalize(reference + each) for each in patterns}
+        canonical = _accept_within_limits(reference, patterns)
         wild = {each for each in canonical if _WILDCARDS.search(each)}
-        if sum(map(len, wild)) > WILDCARD_PATTERNS_MAX_CHARS:
-            limit = WILDCARD_PATTERNS_MAX_CHARS
-            raise NoError(f"Patterns with wildcards are longer than {limit} characters", "LIMIT")
         self._exact = canonical - wild
         self._automaton = _Automaton(wild)
         # INBOX is the only name that is case-insensitive.
@@ -50,6 +44,26 @@ class Patterns:
         if path.startswith(INBOX + SEPARATOR) and self._below_inbox.accepts(path):
             return path
         return path if path in self._exact or self._automaton.accepts(path) else None
+
+
+def _accept_within_limits(reference: str, patterns: Sequence[str]) -> set[str]:
+    """Return the canonical form of the patterns that fit within the length limits.
+
+    A server must silently ignore a pattern that it does not accept (RFC 9051 section 6.3.9).
+    """
+    accepted: set[str] = set()
+    chars_left, wildcard_chars_left = PATTERNS_MAX_CHARS, WILDCARD_PATTERNS_MAX_CHARS
+    for pattern in patterns:
+        if len(reference) + len(pattern) > chars_left:
+            continue
+        chars_left -= len(reference) + len(pattern)
+        canonical = names.normalize(reference + pattern)
+        if canonical not in accepted and _WILDCARDS.search(canonical):
+            if len(canonical) > wildcard_chars_left:
+                continue
+            wildcard_chars_left -= len(canonical)
+        accepted.add(canonical)
+    return accepted
 
 
 class _Automaton:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 from mailraft.client import AsyncClient, MailraftError
@@ -28,6 +29,8 @@ class _Search:
     # OLDER and YOUNGER match other messages as time passes. This is the second in which such a
     # search last ran, or None for any other search.
     searched_s: int | None
+    # This sends the FETCH responses for new messages that match (RFC 5465 section 7).
+    send_new: Callable[[uids.Ranges], Awaitable[None]] | None
 
 
 class Updates:
@@ -37,13 +40,25 @@ class Updates:
         self._mail, self._out = mail, out
         self._searches: dict[str, _Search] = {}
 
+    @property
+    def has_contexts(self) -> bool:
+        """Whether the client has at least one update context."""
+        return bool(self._searches)
+
     def check_tag(self, tag: str) -> None:
         """Raise BadError if an update context has this tag (RFC 5267 section 4.3)."""
         if tag in self._searches:
             raise BadError("An update context with this tag already exists")
 
     async def add(
-        self, selected: Selected, tag: str, key: Key, by_uid: bool, found: uids.Ranges
+        self,
+        selected: Selected,
+        tag: str,
+        key: Key,
+        by_uid: bool,
+        found: uids.Ranges,
+        *,
+        send_new: Callable[[uids.Ranges], Awaitable[None]] | None = None,
     ) -> None:
         """Create an update context for a search that has just run, or send NOUPDATE."""
         if len(self._searches) >= SEARCHES_MAX:
@@ -60,7 +75,7 @@ class Updates:
                     return
         key = replace_leaves(key, lambda each: pinned[each.numbers] if each.numbers else each)
         is_timed = any(each.name in ("OLDER", "YOUNGER") for each in walk(key))
-        self._searches[tag] = _Search(tag, key, by_uid, found, 0 if is_timed else None)
+        self._searches[tag] = _Search(tag, key, by_uid, found, 0 if is_timed else None, send_new)
 
     def refuse(self, tag: str, why: str) -> None:
         """Tell the client that it will get no updates for this search."""
@@ -91,6 +106,8 @@ class Updates:
                 continue
             try:
                 found, _ = await matching(self._mail, selected, search.key, among)
+                if search.send_new and (new := uids.common(found, news.arrived)):
+                    await search.send_new(new)
             except MailraftError:
                 self.cancel(search.tag)
                 self.refuse(search.tag, "The mail store did not answer")

@@ -33,14 +33,26 @@ async def test_a_change_of_unknown_fate_is_done_once() -> None:
     """It is repeated under its request id, so that no mail is there twice."""
     seen: list[bytes] = []
 
-    async def append(request_id: bytes = b"") -> str:
+    async def append(request_id: bytes = b"", **_: Any) -> str:
         seen.append(request_id)
-        if len(seen) < 3:
+        if len(seen) < 2:
             raise errors.CommitUnknownError(detail=error_pb2.CommitUnknown(request_id=b"first"))
         raise LevelNotMetError(result="stored")
 
     assert await once(append) == "stored"
-    assert seen == [b"", b"first", b"first"]
+    assert seen == [b"", b"first"]
+
+
+async def test_an_unresolved_write_is_not_reported_as_failed() -> None:
+    """A retry that reaches no leader says nothing about the outcome of the first attempt."""
+
+    async def append(request_id: bytes = b"", **_: Any) -> str:
+        if request_id:
+            raise errors.NoLeaderError
+        raise errors.CommitUnknownError(detail=error_pb2.CommitUnknown(request_id=b"first"))
+
+    with pytest.raises(errors.CommitUnknownError):
+        await once(append)
 
 
 class Changing:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import zlib
+from unittest.mock import Mock
 
 from imap_talk import WITHIN_S, Talk, connected
+from mailraft.gateway.imap.grammar.output import Output
 
 
 async def test_both_directions_are_compressed(talk: Talk) -> None:
@@ -38,3 +40,12 @@ async def test_pipelined_data_closes_the_connection(talk: Talk) -> None:
     """The server cannot know whether such data is compressed."""
     talk.send("a COMPRESS DEFLATE\r\nb NOOP\r\n")
     assert (await talk.line()).startswith("* BYE")
+
+
+def test_the_bye_at_shutdown_is_compressed() -> None:
+    """A response that bypasses the buffer, as BYE does at shutdown, is still compressed."""
+    stream = Mock()
+    output = Output(stream, timeout_s=1)
+    output.compress()
+    output.write_unbuffered(b"* BYE\r\n")
+    assert zlib.decompressobj(wbits=-15).decompress(stream.write.call_args.args[0]) == b"* BYE\r\n"

@@ -14,6 +14,8 @@ async def test_invalid_name_creates_nothing(talk: Talk) -> None:
     for name, code in [
         ("a//b", "CANNOT"),
         ("/a", "CANNOT"),
+        ("\ufeffa", "CANNOT"),
+        ("a\uffff", "CANNOT"),
         ("a/b\r\n* BYE", "CANNOT"),
         ("a/b\u2028", "CANNOT"),
         ("a/" + "x" * 256, "CANNOT"),
@@ -57,6 +59,7 @@ async def test_special_use(talk: Talk) -> None:
         await talk.ok(f"CREATE {name}")
     assert (await talk("CREATE a/b (USE (\\Sent))"))[-1].startswith("NO [USEATTR]")
     assert (await talk("CREATE a (USE (\\Unknown))"))[-1].startswith("NO [USEATTR]")
+    assert (await talk("CREATE a (USE (\\Drafts \\Trash))"))[-1].startswith("NO [USEATTR]")
     assert await talk.ok('LIST "" a') == []
     assert await talk.ok('LIST (SPECIAL-USE) "" *') == [
         '* LIST (\\HasNoChildren \\Junk) "/" "INBOX/spam"',

@@ -32,3 +32,10 @@ async def test_a_login_is_required(port: int) -> None:
     """The command is invalid in the not authenticated state."""
     async with connected(port, "") as talk:
         assert (await talk("ENABLE CONDSTORE"))[0].startswith("BAD")
+
+
+async def test_enabling_condstore_reports_the_highest_modseq_once(talk: Talk) -> None:
+    """The first CONDSTORE enabling command does so in the selected state (RFC 7162 section 3.1)."""
+    [highest] = [line for line in await talk.ok("SELECT INBOX") if "HIGHESTMODSEQ" in line]
+    assert highest in await talk.ok("ENABLE CONDSTORE")
+    assert await talk.ok("ENABLE QRESYNC") == ["* ENABLED QRESYNC"]

@@ -41,14 +41,16 @@ async def test_stored_name_with_separator(node: str, talk: Talk) -> None:
     async with AsyncClient(node, insecure=True) as mail:
         await mail.create_mailbox("alice", "a/b")
     assert await talk.ok('LIST "" a%') == ['* LIST (\\Noselect \\HasChildren) "/" "a"']
+    assert await talk.ok('LIST () "" a%') == ['* LIST (\\NonExistent \\HasChildren) "/" "a"']
     assert await talk.ok('LIST "" a/%') == ['* LIST (\\HasNoChildren) "/" "a/b"']
 
 
 async def test_pattern_limit(talk: Talk) -> None:
-    """Patterns over the limit are refused, and the connection stays open."""
-    assert (await talk('LIST "" {}', b"a*" * 5000))[-1].startswith("NO [LIMIT]")
-    assert (await talk("LIST {} (a b c)", b"a" * 15000))[-1].startswith("NO [LIMIT]")
-    await talk.ok("NOOP")
+    """A pattern over the limit is ignored, and the other patterns still apply."""
+    inbox = '* LIST (\\HasNoChildren) "/" "INBOX"'
+    assert await talk.ok('LIST "" {}', b"%*" * 5000) == []
+    assert await talk.ok('LIST "" ({} INBOX)', b"a*" * 5000) == [inbox]
+    assert await talk.ok("LIST {} (a b c)", b"a" * 15000) == []
 
 
 def test_worst_cases_are_cheap() -> None:
@@ -74,3 +76,9 @@ async def test_children_of_a_missing_mailbox(talk: Talk) -> None:
     assert await talk.ok('LIST (SUBSCRIBED) "" a RETURN (CHILDREN)') == [
         '* LIST (\\HasNoChildren \\Subscribed \\NonExistent) "/" "a"'
     ]
+
+
+async def test_an_extended_list_does_not_return_the_delimiter(talk: Talk) -> None:
+    """In every extended form of LIST, an empty pattern matches nothing (RFC 5258 section 3)."""
+    for command in ('LIST () "" ""', 'LIST "" ("")', 'LIST "" "" RETURN ()'):
+        assert await talk.ok(command) == [], command

@@ -14,6 +14,9 @@ async def test_invalid_combinations_are_rejected(talk: Talk) -> None:
     for groups in (
         "(selected (MessageNew))",
         "(selected (FlagChange))",
+        "(personal (MessageNew))",
+        "(mailboxes INBOX (MessageExpunge))",
+        "STATUS (subtree INBOX (FlagChange))",
         "(selected (MailboxName))",
         "(selected NONE) (selected-delayed NONE)",
         "(personal (MessageNew (UID) MessageExpunge))",
@@ -64,3 +67,48 @@ async def test_delayed_expunges_lower_the_highest_modseq(port: int, talk: Talk) 
     assert (await talk.line()).startswith("* 2 FETCH (UID 2 FLAGS (\\Seen) MODSEQ")
     assert await talk.line() == highest
     assert "* VANISHED 1" in await talk.ok("NOOP")
+
+
+async def test_idle_sends_no_events_after_notify_none(port: int, talk: Talk) -> None:
+    """IDLE sends exactly the events that NOTIFY has requested (section 4)."""
+    await talk.ok("SELECT INBOX")
+    await talk.ok("NOTIFY NONE")
+    async with connected(port) as other:
+        await other.append("INBOX", MAIL)
+    talk.send("i IDLE\r\n")
+    assert (await talk.line()).startswith("+")
+    talk.send("DONE\r\n")
+    assert await talk.until("i") == ["OK IDLE completed"]
+    assert "* 1 EXISTS" in await talk.ok("NOOP")
+
+
+async def test_data_of_a_new_message_has_uid_and_modseq_with_condstore(talk: Talk) -> None:
+    """Every unsolicited FETCH response must include both (RFC 7162 section 3.2.4)."""
+    await talk.ok("SELECT INBOX (CONDSTORE)")
+    await talk.ok("NOTIFY SET (selected (MessageNew (RFC822.SIZE) MessageExpunge))")
+    lines = await talk.ok("APPEND INBOX {}", MAIL)
+    assert f"* 1 FETCH (RFC822.SIZE {len(MAIL)} UID 1 MODSEQ (2))" in lines
+
+
+async def test_an_update_context_sends_data_of_new_matching_messages(talk: Talk) -> None:
+    """The order of the responses is EXISTS, FETCH and ESEARCH (section 7)."""
+    await talk.ok("SELECT INBOX")
+    talk.send("s SEARCH RETURN (COUNT UPDATE (UID)) SUBJECT one\r\n")
+    assert (await talk.until("s"))[-1].startswith("OK")
+    lines = await talk.ok("APPEND INBOX {} {}", b"Subject: other\r\n\r\n", MAIL)
+    assert lines[0] == "* 2 EXISTS"
+    assert lines[2:] == ["* 2 FETCH (UID 2)", '* ESEARCH (TAG "s") ADDTO (0 2)']
+
+
+async def test_a_flag_change_precedes_its_search_update(port: int, talk: Talk) -> None:
+    """The order also holds for a change that is reported during a FETCH (section 5.1)."""
+    await talk.append("INBOX", MAIL)
+    await talk.ok("SELECT INBOX")
+    await talk.ok("SEARCH RETURN (UPDATE) SEEN")
+    await talk.ok("NOTIFY SET (personal (MailboxName))")
+    async with connected(port) as other:
+        await other.ok("SELECT INBOX")
+        await other.ok("STORE 1 +FLAGS (\\Seen)")
+    flag_change, search_update, _ = await talk.ok("FETCH 1 UID")
+    assert "\\Seen" in flag_change
+    assert search_update.endswith("ADDTO (0 1)")

@@ -56,3 +56,12 @@ async def test_subscriptions(talk: Talk) -> None:
     assert await talk.ok('LSUB "" *') == ['* LSUB () "/" "a/x"', '* LSUB () "/" "b/x"']
     await talk.ok("UNSUBSCRIBE a/x")
     assert await talk.ok('LSUB "" *') == ['* LSUB () "/" "b/x"']
+
+
+async def test_the_normalized_name_is_reported_as_subscribed(talk: Talk) -> None:
+    """The LIST response shows that the subscription followed (RFC 9051 section 6.3.6)."""
+    for command in ("ENABLE IMAP4rev2", "CREATE a", "SUBSCRIBE a"):
+        await talk.ok(command)
+    assert await talk.ok('RENAME a "e\u0301"') == [
+        '* LIST (\\Subscribed) "/" "\u00e9" ("OLDNAME" ("e\u0301"))'
+    ]

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import pytest
+
 from imap_talk import Talk, connected
+from mailraft.client import AsyncClient, errors
 
 OLD, NEW = b"Subject: old\r\n\r\ntext\r\n", b"Subject: new\r\n\r\ntext\r\n"
 
@@ -57,3 +62,24 @@ async def test_a_draft_is_replaced_once(port: int, talk: Talk) -> None:
         await other.ok("REPLACE 1 INBOX {}", NEW)
         assert (await talk("REPLACE 1 INBOX {}", NEW))[-1].startswith("NO")
         assert await other.ok("UID SEARCH ALL") == ["* SEARCH 2"]
+
+
+@pytest.mark.parametrize("command", ["REPLACE 1 INBOX {1+}\r\nx", "MOVE 1 INBOX"])
+@pytest.mark.parametrize(
+    ("error", "remaining"), [(errors.OverloadedError(), "1"), (errors.CommitUnknownError(), "1 2")]
+)
+async def test_a_failed_expunge_removes_the_new_message(
+    talk: Talk, monkeypatch: pytest.MonkeyPatch, command: str, error: Exception, remaining: str
+) -> None:
+    """The new message stays only if the old one may have been expunged. No new UID is reported."""
+    await talk.append("INBOX", OLD)
+    await talk.ok("SELECT INBOX")
+
+    async def fail_once(*_: Any, **__: Any) -> None:
+        monkeypatch.undo()
+        raise error
+
+    monkeypatch.setattr(AsyncClient, "expunge_messages", fail_once)
+    [response] = await talk(command)
+    assert response.startswith("NO [UNAVAILABLE]")
+    assert (await talk.ok("UID SEARCH ALL"))[-1] == f"* SEARCH {remaining}"

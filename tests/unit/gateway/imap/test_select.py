@@ -61,3 +61,12 @@ async def test_a_listing_from_modseq_zero_does_not_corrupt_the_index(
     await talk.ok(command)
     async with connected(port) as later:
         assert "* 1 EXISTS" in await later.ok("SELECT INBOX")
+
+
+async def test_the_list_response_has_the_stored_name_and_the_special_use(talk: Talk) -> None:
+    """A name that is not normalized is reported as OLDNAME (RFC 9051 section 6.3.2)."""
+    await talk.ok("ENABLE IMAP4rev2")
+    await talk.ok('CREATE "Envoy\u00e9" (USE (\\Sent))')
+    response = '* LIST (\\Sent) "/" "Envoy\u00e9"'
+    assert response in await talk.ok('SELECT "Envoy\u00e9"')
+    assert f'{response} ("OLDNAME" ("Envoye\u0301"))' in await talk.ok('EXAMINE "Envoye\u0301"')

@@ -21,3 +21,12 @@ async def test_refusals(talk: Talk) -> None:
     [response] = await talk("STATUS {} (MESSAGES)", b"a\r\n* BYE")
     assert response.startswith("NO [NONEXISTENT]")
     assert (await talk("STATUS INBOX (COLOUR)"))[-1].startswith("BAD")
+
+
+async def test_size_is_the_sum_of_the_message_sizes(talk: Talk) -> None:
+    """SIZE counts the CR that FETCH adds to a bare LF, and follows expunges."""
+    await talk.append("INBOX", MESSAGE.replace(b"\r", b""), MESSAGE, flags="\\Deleted")
+    assert await talk.ok("STATUS INBOX (SIZE)") == [f'* STATUS "INBOX" (SIZE {2 * len(MESSAGE)})']
+    await talk.ok("SELECT INBOX")
+    await talk.ok("UID EXPUNGE 2")
+    assert await talk.ok("STATUS INBOX (SIZE)") == [f'* STATUS "INBOX" (SIZE {len(MESSAGE)})']
