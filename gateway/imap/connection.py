@@ -292,7 +292,7 @@ class Connection(MailboxSession):
             raise BadError("Log in first")
         began_s = time.monotonic()
         if self.selected is not None:
-            self.selected.known = None
+            self.selected.sole_changes = ()
         handler = self.shared.handlers[type(command)]
         if isinstance(command, c.Fetch):
             text = await self._run_fetch(handler(self, command), command.numbers.by_uid)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from typing import Protocol
@@ -12,10 +13,10 @@ from mailraft.gateway.common.pacing import Pacer, paced
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar.output import Output
 from mailraft.gateway.imap.mailbox import flags, uids
+from mailraft.gateway.imap.mailbox.indexes import Change
 from mailraft.gateway.imap.mailbox.recent import Recent
 from mailraft.gateway.imap.mailbox.selected import KEYWORDS_MAX, Selected
 from mailraft.gateway.imap.search.updates import Updates
-from mailraft.v1 import change_pb2
 
 
 class Notifier(Protocol):
@@ -128,13 +129,12 @@ class MailboxSession:
         if arrived and self.notifier is not None:
             await self.notifier.send_new_messages(uids.common(arrived, selected.map.ranges))
 
-    async def send_flag_changes(self, changes: Iterable[change_pb2.MailboxChange]) -> None:
+    async def send_flag_changes(self, changes: Iterable[Change]) -> None:
         """Send a FETCH response for each changed message that the client knows."""
         selected = self.mailbox()
         async for change in paced(changes):
-            if number := selected.map.number(change.uid):
-                names = selected.flags_of(change.uid, change.keywords, change.deleted)
-                self.send_flags(number, change.uid, names, change.modseq)
+            if selected.map.number(change.uid):
+                self.send_flags(change)
                 await self.out.drain()
 
     async def _send_expunges(self) -> None:
@@ -182,18 +182,45 @@ class MailboxSession:
             self.out.untagged(f"{uids.count(known)} RECENT")
         selected.recent = known
 
-    def send_flags(
-        self, number: int, uid: int, told: list[str], modseq: int, *, by_uid: bool = False
-    ) -> None:
-        """Send a FETCH response with the flags of a message. by_uid is set for a UID command."""
-        self.send_new_keywords(told)
-        items = f"FLAGS ({' '.join(self.spellings.spell(told))})"
-        if by_uid or self.notifier or self.enabled & {"CONDSTORE", "IMAP4REV2"}:
-            items = f"UID {uid} {items}"
-        if "CONDSTORE" in self.enabled:
-            items += f" MODSEQ ({modseq})"
-            self.mailbox().note_modseq(modseq)
-        self.out.untagged(f"{number} FETCH ({items})")
+    def send_flags(self, change: Change, *, by_uid: bool = False, silent: bool = False) -> None:
+        """Send the FETCH response that reports the flags of a changed message.
+
+        `by_uid` is true for a UID command. After a `silent` STORE, only a CONDSTORE client gets a
+        response, and that has no flags (RFC 7162 section 3.1.3).
+        """
+        selected, condstore = self.mailbox(), "CONDSTORE" in self.enabled
+        if silent and not condstore:
+            return
+        items = []
+        if by_uid or condstore or self.notifier or "IMAP4REV2" in self.enabled:
+            items.append(b"UID %d" % change.uid)
+        if not silent:
+            stored = flags.written(change.keywords, change.deleted)
+            items.append(b"FLAGS " + self.format_flag_lists([change.uid], [stored])[0])
+        if condstore:
+            items.append(b"MODSEQ (%d)" % change.modseq)
+            selected.note_modseq(change.modseq)
+        self.out.untagged(b"%d FETCH (%b)" % (selected.map.number(change.uid), b" ".join(items)))
+
+    def format_flag_lists(self, ascending_uids: list[int], stored: list[bytes]) -> list[bytes]:
+        r"""Convert the stored flag lists of messages to the FLAGS values for this client.
+
+        This restores the spelling of keywords and adds \Recent. It first announces new keywords in
+        an untagged response, so it must not be called in the middle of another response.
+        """
+        if not stored:
+            return []
+        names = {each: flags.read(each) for each in set(stored)}
+        self.send_new_keywords(flag for each in names.values() for flag in each)
+        spelled = {each: self.spellings.spell(names[each]) for each in names}
+        plain = {each: f"({' '.join(spelled[each])})".encode() for each in names}
+        lists = [plain[each] for each in stored]
+        if recent := uids.common(self.mailbox().recent, [(ascending_uids[0], ascending_uids[-1])]):
+            marked = {it: f"({' '.join([*spelled[it], flags.RECENT])})".encode() for it in names}
+            for first, last in recent:
+                span = slice(bisect_left(ascending_uids, first), bisect_right(ascending_uids, last))
+                lists[span] = [marked[each] for each in stored[span]]
+        return lists
 
     async def announce_keywords(self) -> None:
         """Announce the keywords that any session of this gateway has seen in the mailbox."""

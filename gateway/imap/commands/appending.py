@@ -127,7 +127,7 @@ async def _append_messages(connection: Connection, command: c.Append) -> common_
             )
             for at, each in zip(places, messages, strict=True)
         ]
-        selected.made(changes)
+        selected.record_own_changes(changes)
     return common_pb2.UidSet(
         mailbox_id=places[0].mailbox_id,
         uid_validity=places[0].uid_validity,
@@ -149,7 +149,7 @@ async def _replace(connection: Connection, command: c.Replace) -> str:
     if not page.messages:
         raise NoError("The message to replace has been expunged", "EXPUNGEISSUED")
     appended = await _append_messages(connection, command.by)
-    selected.known = None  # the expunge is a further change
+    selected.sole_changes = ()  # the expunge is a further change
     await expunge_originals(connection, uid_set, appended)
     connection.out.untagged("OK ", _format_append_result(appended))
     return "Replaced"

@@ -11,7 +11,7 @@ from mailraft.gateway.imap.grammar.search import Key
 from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.once import once
 from mailraft.gateway.imap.search.matching import matching
-from mailraft.v1 import change_pb2, common_pb2, message_service_pb2
+from mailraft.v1 import common_pb2, message_service_pb2
 from mailraft.wire import limits
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ async def _store(connection: Connection, command: c.Store) -> str:
             await _send_flags(connection, reply, False, by_uid)
         elif not reply.modified_ranges and single_batch:
             # The condition held, so each newer MODSEQ is the result of this command.
-            selected.made([_change(it) for it in reply.changed if it.modseq > selected.modseq])
+            selected.record_own_changes([it for it in reply.changed if it.modseq > selected.modseq])
         modified += uids.paired(reply.modified_ranges)
     if modified:
         numbers = uids.joined(modified)
@@ -85,19 +85,8 @@ async def _send_flags(
     await connection.announce_keywords()
     async for change in paced(reply.changed):
         selected.told[change.uid] = change.modseq
-        number = selected.map.number(change.uid)
-        if not silent:
-            told = selected.flags_of(change.uid, change.keywords, change.deleted)
-            connection.send_flags(number, change.uid, told, change.modseq, by_uid=by_uid)
-        elif "CONDSTORE" in connection.enabled:
-            connection.out.untagged(f"{number} FETCH (UID {change.uid} MODSEQ ({change.modseq}))")
+        connection.send_flags(change, by_uid=by_uid, silent=silent)
         await connection.out.drain()
-
-
-def _change(it: message_service_pb2.KeywordChange) -> change_pb2.MailboxChange:
-    return change_pb2.MailboxChange(
-        uid=it.uid, modseq=it.modseq, keywords=it.keywords, deleted=it.deleted
-    )
 
 
 async def _expunge(connection: Connection, command: c.Expunge) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -19,7 +18,7 @@ from mailraft.gateway.imap.message.content import AT_ONCE, WHOLE_BYTES, of_each
 from mailraft.gateway.imap.message.decoded import CheckpointCache
 from mailraft.gateway.imap.message.sections import HELD_MAX_BYTES, ContentItems, Value
 from mailraft.gateway.imap.once import once
-from mailraft.v1 import message_pb2, message_service_pb2
+from mailraft.v1 import change_pb2, message_pb2, message_service_pb2
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
@@ -106,7 +105,7 @@ async def _send_table(
 ) -> None:
     columns: dict[str, Sequence[bytes | int]] = {"UID": table.uids, **table.columns}
     if "FLAGS" in columns:
-        columns["FLAGS"] = _flags(connection, table.uids, table.columns["FLAGS"])
+        columns["FLAGS"] = connection.format_flag_lists(table.uids, table.columns["FLAGS"])
     formats = " ".join("UID %d" if each.name == "UID" else f"{each.label} %b" for each in items)
     line = f"* %d FETCH ({formats})\r\n".encode()
     numbers = connection.mailbox().map.each_number(table.uids)
@@ -116,22 +115,6 @@ async def _send_table(
     for at in range(0, len(rows), step):
         connection.out.raw(b"".join([line % row for row in rows[at : at + step]]))
         await connection.out.drain()
-
-
-def _flags(connection: Connection, rising: list[int], stored: list[bytes]) -> list[bytes]:
-    """Return the flag lists of messages as this client sees them, after announcing new keywords."""
-    names = {each: flags.read(each) for each in set(stored)}
-    connection.send_new_keywords(flag for each in names.values() for flag in each)
-    spelled = {each: connection.spellings.spell(names[each]) for each in names}
-    plain = {each: f"({' '.join(spelled[each])})".encode() for each in names}
-    lists = [plain[each] for each in stored]
-    recent = uids.common(connection.mailbox().recent, [(rising[0], rising[-1])] if rising else [])
-    if recent:
-        marked = {each: f"({' '.join([*spelled[each], flags.RECENT])})".encode() for each in names}
-        for first, last in recent:
-            span = slice(bisect_left(rising, first), bisect_right(rising, last))
-            lists[span] = [marked[each] for each in stored[span]]
-    return lists
 
 
 class _Sender:
@@ -221,8 +204,11 @@ class _Sender:
             changes = await self._store_seen(list(by_uid))
         except errors.MailraftError:
             for uid, message in by_uid.items():
-                items = self._format(message, ["UID", "FLAGS"])
-                self._out.untagged(b"%d FETCH (%b)" % (self._selected.map.number(uid), items))
+                deleted = self._selected.membership(message).deleted
+                unseen = change_pb2.MailboxChange(
+                    uid=uid, keywords=message.keywords, deleted=deleted
+                )
+                self._connection.send_flags(unseen, by_uid=True)
             raise
         for uid, change in changes.items():
             if self._is_expected(change, by_uid[uid]):
@@ -250,7 +236,9 @@ class _Sender:
         membership = self._selected.membership(message)
         found = {name: values.OF_RECORD[name](message, membership) for name in names}
         if "FLAGS" in found:
-            [found["FLAGS"]] = _flags(self._connection, [membership.uid], [found["FLAGS"]])
+            [found["FLAGS"]] = self._connection.format_flag_lists(
+                [membership.uid], [found["FLAGS"]]
+            )
         return b" ".join([b"%b %b" % (name.encode(), value) for name, value in found.items()])
 
     async def _begin(

@@ -7,22 +7,25 @@ index only once that has taken in all changes up to there.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from contextlib import suppress
 from typing import Final
 from weakref import WeakValueDictionary
 
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway.imap.mailbox import flags, uids
-from mailraft.v1 import change_pb2, mailbox_pb2
+from mailraft.v1 import change_pb2, mailbox_pb2, message_service_pb2
 from mailraft.wire import limits
 
 PAGES_MAX: Final = 10  # of changes: an index that is further behind begins anew
 # Of memory, about: for an index, for a range of UIDs, and for a value beside its bytes.
 _INDEX_BYTES, _RANGE_BYTES, _VALUE_BYTES = 2_000, 130, 120
 
+Change = change_pb2.MailboxChange | message_service_pb2.KeywordChange
+"""The UID, MODSEQ and flags of a changed message, from a change listing or from a write."""
+
 # All other values stay as long as their UID does.
-CHANGING: Final[dict[str, Callable[[change_pb2.MailboxChange], bytes]]] = {
+CHANGING: Final[dict[str, Callable[[Change], bytes]]] = {
     "FLAGS": lambda change: flags.written(change.keywords, change.deleted),
     "MODSEQ": lambda change: b"(%d)" % change.modseq,
 }
@@ -73,34 +76,36 @@ class Index:
     async def catch_up(self, mail: AsyncClient, modseq: int) -> None:
         """To a MODSEQ that the store has told. Costs nothing if any connection was there before."""
         if self.modseq < modseq and (self._columns or self.ranges is not None):
-            since = self.modseq
-            changes = change_pb2.ListMailboxChangesResponse(new_modseq=since)
+            since = until = self.modseq
+            changed: list[Change] = []
+            gone: uids.Ranges = []
             with suppress(errors.StateTooOldError):
                 for _ in range(PAGES_MAX):
                     page = await mail.list_mailbox_changes(
                         *self._mailbox,
-                        changes.new_modseq,
+                        until,
                         page_size=limits.PAGE_SIZE_MAX,
                         consistency=Consistency.SESSION,
                     )
-                    changes.MergeFrom(page)
+                    changed += page.changed
+                    gone += uids.paired(page.vanished_ranges)
+                    until = page.new_modseq
                     if not page.more:
-                        self.take_in(since, changes)
+                        self.take_in(since, until, changed, uids.joined(gone))
                         break
         if self.modseq < modseq:
             self.clear()
             self.modseq = modseq
         self._used(self)
 
-    def take_in(self, since: int, changes: change_pb2.ListMailboxChangesResponse) -> None:
+    def take_in(self, since: int, until: int, changes: Iterable[Change], gone: uids.Ranges) -> None:
         """All changes behind a MODSEQ, up to the last page. Not if they leave a gap, or are old."""
-        if not since <= self.modseq < changes.new_modseq:
+        if not since <= self.modseq < until:
             return
         if not since and self.modseq:  # A listing from MODSEQ 0 does not report expunges.
             return
-        self.modseq = changes.new_modseq
-        changed = {each.uid: each for each in changes.changed}
-        gone = uids.paired(changes.vanished_ranges)
+        self.modseq = until
+        changed = {each.uid: each for each in changes}
         expunged = set(uids.each(gone))
         for uid in changed.keys() & expunged:
             del changed[uid]

@@ -2,8 +2,9 @@ r"""The flag \Recent, which IMAP4rev1 has and rev2 has not (RFC 3501 section 2.3
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from typing import Final
+
+from cachetools import LRUCache
 
 _REMEMBERED_MAX: Final = 100_000
 
@@ -21,7 +22,7 @@ class Recent:
 
     def __init__(self) -> None:
         self._incarnation = ""
-        self._next: OrderedDict[tuple[str, Key], int] = OrderedDict()
+        self._next: LRUCache[tuple[str, Key], int] = LRUCache(_REMEMBERED_MAX)
 
     def for_incarnation(self, incarnation: str) -> Recent:
         """Return a view of the same table that is restricted to one incarnation of an account."""
@@ -37,6 +38,3 @@ class Recent:
         """Record that a session has seen all UIDs below uid_next."""
         entry = self._incarnation, key
         self._next[entry] = max(self._next.get(entry, 0), uid_next)
-        self._next.move_to_end(entry)
-        if len(self._next) > _REMEMBERED_MAX:
-            self._next.popitem(last=False)

@@ -10,7 +10,7 @@ from mailraft.gateway.common.pacing import paced
 from mailraft.gateway.imap.errors import ACCOUNT_DELETED, BadError, ByeError
 from mailraft.gateway.imap.grammar.scanner import STAR, Numbers
 from mailraft.gateway.imap.mailbox import flags, uids
-from mailraft.gateway.imap.mailbox.indexes import Index
+from mailraft.gateway.imap.mailbox.indexes import Change, Index
 from mailraft.gateway.imap.mailbox.recent import Key
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import limits
@@ -25,7 +25,7 @@ class News:
 
     arrived: uids.Ranges = field(default_factory=list)
     vanished: uids.Ranges = field(default_factory=list)
-    changed: list[change_pb2.MailboxChange] = field(default_factory=list)
+    changed: list[Change] = field(default_factory=list)
     own: list[int] = field(default_factory=list)  # UIDs that the client changed itself
 
 
@@ -49,7 +49,7 @@ class Selected:
         self.map = uids.UidMap()
         self.recent: uids.Ranges = []  # of this client alone
         self.gone: uids.Ranges = []
-        self.pending_flags: dict[int, change_pb2.MailboxChange] = {}
+        self.pending_flags: dict[int, Change] = {}
         self.pending_arrivals: uids.Ranges = []  # New messages that NOTIFY has yet to report.
         # The client has received all expunges, and all flag changes, up to these MODSEQs.
         self.expunges_modseq = self.flags_modseq = self.modseq
@@ -58,8 +58,8 @@ class Selected:
         self.saved: uids.Ranges = []
         # What this client was told of its own changes: UID to MODSEQ.
         self.told: dict[int, int] = {}
-        # All news, where the command that runs has learnt them from its own change.
-        self.known: change_pb2.ListMailboxChangesResponse | None = None
+        # The changes of the running command, if they are provably the only ones since `modseq`.
+        self.sole_changes: Sequence[Change] = ()
 
     @property
     def key(self) -> Key:
@@ -75,26 +75,19 @@ class Selected:
         """Record a MODSEQ that a response may carry."""
         self.exposed_modseq = max(self.exposed_modseq, modseq)
 
-    def flags_of(self, uid: int, keywords: Iterable[str], deleted: bool) -> list[str]:
-        """What the client is told of a message."""
-        told = flags.told(keywords, deleted)
-        if self.recent and uids.common([(uid, uid)], self.recent):
-            told.append(flags.RECENT)
-        return told
-
     def meet(self, told: Iterable[str]) -> None:
         """Flags that a message has: all clients are to offer the keywords among them."""
         if len(self.met_keywords) < KEYWORDS_MAX:
             self.met_keywords |= flags.own(told)
 
-    def made(self, changes: Sequence[change_pb2.MailboxChange]) -> None:
-        """All that this command changed, and certainly nobody else. If no MODSEQ lies between,
-        that is proof that there are no other news.
+    def record_own_changes(self, changes: Sequence[Change]) -> None:
+        """Record all changes that the running command has made, and that no other session made.
+
+        If they all have the next MODSEQ, nothing else has changed in the mailbox, and the untagged
+        updates after the command need no request to the store.
         """
         if {each.modseq for each in changes} == {self.modseq + 1}:
-            self.known = change_pb2.ListMailboxChangesResponse(
-                changed=changes, new_modseq=self.modseq + 1, uid_next=changes[-1].uid + 1
-            )
+            self.sole_changes = changes
 
     async def news(self, mail: AsyncClient) -> News:
         """Everything that was acknowledged to anybody before this call."""
@@ -126,33 +119,41 @@ class Selected:
         arrived: list[int] = []
         vanished: uids.Ranges = []
         modseq, uid_next = self.modseq, self.uid_next
-        known, self.known = self.known, None
-        async for page in self._changes(mail, modseq, Consistency.LINEARIZABLE, known):
-            if not page.more:
-                self.index.take_in(modseq, page)
-            async for change in paced(page.changed):
-                self.meet(flags.told(change.keywords))
-                if not self.map.number(change.uid):
-                    arrived.append(change.uid)
-                elif change.modseq > self.told.get(change.uid, 0):
-                    news.changed.append(change)
-            vanished += uids.paired(page.vanished_ranges)
-            modseq, uid_next = page.new_modseq, page.uid_next
+        sole_changes, self.sole_changes = self.sole_changes, ()
+        if sole_changes:
+            self.index.take_in(modseq, modseq + 1, sole_changes, [])
+            arrived += await self._classify_changes(sole_changes, news)
+            modseq, uid_next = modseq + 1, sole_changes[-1].uid + 1
+        else:
+            async for page in self._changes(mail, modseq, Consistency.LINEARIZABLE):
+                gone = uids.paired(page.vanished_ranges)
+                if not page.more:
+                    self.index.take_in(modseq, page.new_modseq, page.changed, gone)
+                arrived += await self._classify_changes(page.changed, news)
+                vanished += gone
+                modseq, uid_next = page.new_modseq, page.uid_next
         self.modseq, self.uid_next = modseq, max(self.uid_next, uid_next)
-        # A message may come on one page and go on the next.
+        # A message may be added on one page and expunged on the next.
         lost = uids.joined(vanished)
         news.arrived = uids.without(uids.of(arrived), lost)
         news.vanished = uids.common(self.map.ranges, lost)
 
+    async def _classify_changes(self, changes: Iterable[Change], news: News) -> list[int]:
+        """Add the unreported flag changes to the updates, and return the UIDs of new messages."""
+        arrived = []
+        async for change in paced(changes):
+            self.meet(flags.told(change.keywords))
+            if not self.map.number(change.uid):
+                arrived.append(change.uid)
+            elif change.modseq > self.told.get(change.uid, 0):
+                news.changed.append(change)
+        return arrived
+
     async def _changes(
-        self,
-        mail: AsyncClient,
-        since: int,
-        level: Consistency,
-        known: change_pb2.ListMailboxChangesResponse | None = None,
+        self, mail: AsyncClient, since: int, level: Consistency
     ) -> AsyncIterator[change_pb2.ListMailboxChangesResponse]:
         while True:
-            page = known or await mail.list_mailbox_changes(
+            page = await mail.list_mailbox_changes(
                 self.account,
                 self.mailbox_id,
                 self.uid_validity,

@@ -13,7 +13,7 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
 from mailraft.gateway.imap.mailbox import indexes, opening, tables
 from mailraft.gateway.imap.search import indexed
-from mailraft.v1 import change_pb2, mailbox_pb2
+from mailraft.v1 import mailbox_pb2
 from mailraft.wire import limits
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
@@ -123,7 +123,7 @@ def test_what_was_read_before_a_change_is_not_kept_after_it() -> None:
     """Nor are changes taken in that come late, or leave a gap."""
     index = indexes.Indexes(10**6).of("alice", mailbox_pb2.Mailbox(highest_modseq=5))
     for since, until in ((5, 7), (5, 6), (8, 9)):
-        index.take_in(since, change_pb2.ListMailboxChangesResponse(new_modseq=until))
+        index.take_in(since, until, [], [])
         assert index.modseq == 7
     index.keep({"FLAGS": {1: b"()"}, "RFC822.SIZE": {1: b"9"}}, 5)
     index.keep_uids([(1, 1)], 1, 5)
