@@ -160,6 +160,7 @@ MOVED_MODULES = {
     "cluster.versions": "cluster.ops.versions",
     "gateway.addresses": "gateway.common.addresses",
     "gateway.imap.grammar.utf7": "mime.utf7",
+    "gateway.imap.once": "gateway.common.retry",
     "gateway.imap.search.subjects": "mime.subjects",
     "gateway.logins": "gateway.auth.logins",
     "gateway.metrics": "gateway.common.metrics",

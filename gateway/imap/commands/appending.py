@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, Unpack
 from mailraft.client import AsyncClient, Consistency, NewMessage, errors
 from mailraft.client.options import WriteArgs
 from mailraft.gateway.common.pacing import paced
+from mailraft.gateway.common.retry import once
 from mailraft.gateway.common.spool import SpooledMessage, SpoolFullError
 from mailraft.gateway.imap.commands.binary_parts import encode_binary_parts
 from mailraft.gateway.imap.commands.catenating import assemble, check_size
@@ -16,7 +17,6 @@ from mailraft.gateway.imap.commands.copying import expunge_originals
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.mailbox import flags, folders, uids
-from mailraft.gateway.imap.once import once
 from mailraft.gateway.imap.settings import APPENDED_MAX, APPENDED_MAX_BYTES
 from mailraft.v1 import change_pb2, common_pb2, delivery_pb2
 from mailraft.wire import limits

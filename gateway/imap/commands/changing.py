@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 from mailraft.client import Consistency
 from mailraft.gateway.common.pacing import paced
+from mailraft.gateway.common.retry import once
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.search import Key
 from mailraft.gateway.imap.mailbox import flags, uids
-from mailraft.gateway.imap.once import once
 from mailraft.gateway.imap.search.matching import matching
 from mailraft.v1 import common_pb2, message_service_pb2
 from mailraft.wire import limits

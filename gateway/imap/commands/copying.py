@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from mailraft.client import MailboxRole, MailraftError, errors
+from mailraft.gateway.common.retry import once
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.mailbox import folders, uids
-from mailraft.gateway.imap.once import once
 from mailraft.v1 import common_pb2, mailbox_pb2
 from mailraft.wire import limits
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from mailraft.client import AsyncClient, errors
+from mailraft.gateway.common.retry import once
 from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import FetchItem
@@ -17,7 +18,6 @@ from mailraft.gateway.imap.message import values
 from mailraft.gateway.imap.message.content import AT_ONCE, WHOLE_BYTES, of_each
 from mailraft.gateway.imap.message.decoded import CheckpointCache
 from mailraft.gateway.imap.message.sections import HELD_MAX_BYTES, ContentItems, Value
-from mailraft.gateway.imap.once import once
 from mailraft.v1 import change_pb2, message_pb2, message_service_pb2
 
 if TYPE_CHECKING:

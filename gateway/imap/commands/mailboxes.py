@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 from mailraft.client import MailboxRole, MailraftError, errors
 from mailraft.client.paths import SEPARATOR
 from mailraft.gateway.common.pacing import Pacer, paced
+from mailraft.gateway.common.retry import once
 from mailraft.gateway.imap.errors import ImapError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import attributes, folders, names, opening, tables
 from mailraft.gateway.imap.mailbox.selected import Selected
-from mailraft.gateway.imap.once import once
 from mailraft.v1 import common_pb2, mailbox_pb2, search_pb2
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from contextlib import suppress
 
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.gateway.common import keywords
+from mailraft.gateway.common.retry import once
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox import names
-from mailraft.gateway.imap.once import once
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import limits
 

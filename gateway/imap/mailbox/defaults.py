@@ -8,9 +8,9 @@ from contextlib import suppress
 
 from mailraft.client import AsyncClient, MailboxRole, MailraftError, errors
 from mailraft.gateway.common.pacing import paced
+from mailraft.gateway.common.retry import once
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox import attributes, folders, names
-from mailraft.gateway.imap.once import once
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import limits
 

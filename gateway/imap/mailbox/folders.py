@@ -8,9 +8,9 @@ from contextlib import suppress
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.client.paths import LEVELS_MAX, SEPARATOR
 from mailraft.gateway.common.pacing import paced
+from mailraft.gateway.common.retry import once
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox import attributes, names
-from mailraft.gateway.imap.once import once
 from mailraft.v1 import mailbox_pb2
 
 INBOX = "INBOX"

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from mailraft.client import LevelNotMetError, errors
+from mailraft.gateway.common.retry import once
 from mailraft.gateway.imap.errors import ByeError, of_store
 from mailraft.gateway.imap.mailbox import uids
 from mailraft.gateway.imap.mailbox.indexes import Indexes
 from mailraft.gateway.imap.mailbox.selected import Selected
-from mailraft.gateway.imap.once import once
 from mailraft.v1 import change_pb2, error_pb2, mailbox_pb2
 
 
