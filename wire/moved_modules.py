@@ -162,6 +162,7 @@ MOVED_MODULES = {
     "gateway.imap.grammar.utf7": "mime.utf7",
     "gateway.imap.once": "gateway.common.retry",
     "gateway.imap.search.subjects": "mime.subjects",
+    "gateway.imap.watching": "gateway.common.watching",
     "gateway.logins": "gateway.auth.logins",
     "gateway.metrics": "gateway.common.metrics",
     "gateway.stream": "gateway.common.stream",

@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 from mailraft.client import AsyncClient, MailraftError, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
+from mailraft.gateway.common.watching import RETRY_S, Watching
 from mailraft.gateway.imap import settings
 from mailraft.gateway.imap.errors import (
     ACCOUNT_DELETED,
@@ -32,7 +33,6 @@ from mailraft.gateway.imap.limits import ConnectionLimit
 from mailraft.gateway.imap.mailbox.indexes import Indexes
 from mailraft.gateway.imap.mailbox.recent import Key, Recent
 from mailraft.gateway.imap.untagged import MailboxSession
-from mailraft.gateway.imap.watching import RETRY_S, Watching
 
 if TYPE_CHECKING:
     from mailraft.gateway.auth.logins import Logins

@@ -9,6 +9,7 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import Logins
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
+from mailraft.gateway.common.watching import Watching
 from mailraft.gateway.imap.commands import HANDLERS
 from mailraft.gateway.imap.commands.session import capabilities
 from mailraft.gateway.imap.connection import Connection, Shared
@@ -16,7 +17,6 @@ from mailraft.gateway.imap.limits import ConnectionLimit
 from mailraft.gateway.imap.mailbox.indexes import Indexes
 from mailraft.gateway.imap.mailbox.recent import Recent
 from mailraft.gateway.imap.settings import ImapSettings
-from mailraft.gateway.imap.watching import Watching
 
 
 class ImapServer:
