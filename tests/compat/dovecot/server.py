@@ -13,47 +13,17 @@ from pathlib import Path
 
 from bench.compare.daemon import Daemon, make_folder, own, ready
 
+from dovecot_config import render_dovecot_config
 from mailraft.cluster.ops.local.ports import choose
 
 # With LAYOUT=index, mailbox names are independent of the file system, as they are in mailraft.
-_CONFIG = """\
-base_dir = {directory}/run
-state_dir = {directory}/state
-log_path = /dev/stderr
+_SETTINGS = """\
 # With its cache, Dovecot 2.3 sometimes loses the Date field of a message in ENVELOPE and SORT.
 mail_never_cache_fields = *
-listen = 127.0.0.1
-protocols = imap
 ssl = no
 disable_plaintext_auth = no
-mail_location = sdbox:{directory}/mail/%n:LAYOUT=index
-mail_fsync = never
-first_valid_uid = 1
+mail_location = sdbox:{home}:LAYOUT=index
 import_environment = TZ=UTC
-namespace inbox {{
-  inbox = yes
-  separator = /
-}}
-passdb {{
-  driver = static
-  args = nopassword=y
-}}
-userdb {{
-  driver = static
-  args = uid=mail gid=mail home={directory}/mail/%n
-}}
-service imap-login {{
-  chroot =
-  inet_listener imap {{
-    port = {port}
-  }}
-  inet_listener imaps {{
-    port = 0
-  }}
-}}
-service anvil {{
-  chroot =
-}}
 """
 
 
@@ -93,7 +63,11 @@ async def dovecot() -> AsyncIterator[Dovecot]:
         own(make_folder(directory / "mail"), "mail")
         [port] = choose(1)
         config = directory / "dovecot.conf"
-        config.write_text(_CONFIG.format(directory=directory, port=port), "utf-8")
+        home = f"{directory}/mail/%n"
+        text = render_dovecot_config(
+            directory, _SETTINGS.format(home=home), imap_port=port, home=home
+        )
+        config.write_text(text, "utf-8")
         daemon = Daemon(["dovecot", "-F", "-c", str(config)], directory / "log")
         daemon.start()
 

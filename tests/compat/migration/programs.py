@@ -15,44 +15,14 @@ from bench.compare.daemon import Daemon, make_folder, ready
 from imapclient import IMAPClient
 from tests.compat.migration.store import Mail, Mails
 
+from dovecot_config import render_dovecot_config
 from mailraft.cluster.ops.local.ports import choose
 
 PASSWORD = "moving day"  # noqa: S105
-CONFIG = """\
-base_dir = {folder}/run
-state_dir = {folder}/state
-log_path = /dev/stderr
-listen = 127.0.0.1
-protocols = imap
+SETTINGS = """\
 ssl_cert = <{folder}/cert.pem
 ssl_key = <{folder}/key.pem
 mail_location = maildir:{mail}/%n
-mail_fsync = never
-first_valid_uid = 1
-namespace inbox {{
-  inbox = yes
-  separator = /
-}}
-passdb {{
-  driver = static
-  args = nopassword=y
-}}
-userdb {{
-  driver = static
-  args = uid=mail gid=mail
-}}
-service imap-login {{
-  chroot =
-  inet_listener imap {{
-    port = 0
-  }}
-  inet_listener imaps {{
-    port = {port}
-  }}
-}}
-service anvil {{
-  chroot =
-}}
 """
 CERTIFICATE = (
     "openssl req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out cert.pem -subj /CN=127.0.0.1 "
@@ -118,7 +88,8 @@ async def dovecot(mail: Path) -> AsyncIterator[Dovecot]:
     run("chown", "-R", "mail:mail", mail, folder=folder)
     run(*CERTIFICATE.split(), folder=folder)
     [port] = choose(1)
-    (folder / "conf").write_text(CONFIG.format(folder=folder, mail=mail, port=port))
+    settings = SETTINGS.format(folder=folder, mail=mail)
+    (folder / "conf").write_text(render_dovecot_config(folder, settings, imaps_port=port))
     daemon = Daemon(["dovecot", "-F", "-c", str(folder / "conf")], folder / "log")
     daemon.start()
 
