@@ -16,6 +16,11 @@ LEVELS_MAX = 16
 
 def paths(mailboxes: Sequence[mailbox_pb2.Mailbox]) -> dict[str, str]:
     """The path of each of an account's mailboxes, by its id."""
+    return {key: SEPARATOR.join(names) for key, names in split_paths(mailboxes).items()}
+
+
+def split_paths(mailboxes: Sequence[mailbox_pb2.Mailbox]) -> dict[str, tuple[str, ...]]:
+    """Return the path of each mailbox as a tuple of names from the top level, by mailbox ID."""
     by_id = {each.id: each for each in mailboxes}
     found = {}
     for mailbox in mailboxes:
@@ -24,7 +29,7 @@ def paths(mailboxes: Sequence[mailbox_pb2.Mailbox]) -> dict[str, str]:
         while above is not None and len(names) < LEVELS_MAX:
             names.append(above.name)
             above = by_id.get(above.parent_id)
-        found[mailbox.id] = SEPARATOR.join(reversed(names))
+        found[mailbox.id] = tuple(reversed(names))
     return found
 
 

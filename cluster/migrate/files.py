@@ -18,17 +18,12 @@ import json
 import os
 import re
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from mailraft.client.paths import LEVELS_MAX
 from mailraft.cluster import private
 from mailraft.cluster.migrate import folders, header, marks
-
-if TYPE_CHECKING:
-    from mailraft.v1 import mailbox_pb2
 
 INDEX_NAME = "index.jsonl"
 # Where Thunderbird would take any other file for a folder.
@@ -136,21 +131,6 @@ class Entry:
 
 
 _FIELDS = {each.name: each for each in dataclasses.fields(Entry)}
-
-
-def mailbox_paths(mailboxes: Iterable[mailbox_pb2.Mailbox]) -> dict[str, tuple[str, ...]]:
-    """Ids to names from the top."""
-    there = {each.id: each for each in mailboxes}
-    found: dict[str, tuple[str, ...]] = {}
-    for mailbox in there.values():
-        path: tuple[str, ...] = (mailbox.name,)
-        above = there.get(mailbox.parent_id)
-        # They were read page by page: one that was moved meanwhile may seem to be below itself.
-        while above is not None and len(path) < LEVELS_MAX:
-            path = (above.name, *path)
-            above = there.get(above.parent_id)
-        found[mailbox.id] = path
-    return found
 
 
 # ---- mbox ----------------------------------------------------------------------------------------

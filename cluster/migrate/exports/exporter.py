@@ -9,11 +9,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from mailraft.client.paths import split_paths
 from mailraft.cluster.errors import FileError, SettingsError
 from mailraft.cluster.migrate.exports.files_target import EmlTarget, MaildirTarget
 from mailraft.cluster.migrate.exports.mbox_target import MboxTarget, ThunderbirdTarget
 from mailraft.cluster.migrate.exports.target import Target
-from mailraft.cluster.migrate.files import INBOX, Entry, Format, mailbox_paths
+from mailraft.cluster.migrate.files import INBOX, Entry, Format
 from mailraft.cluster.progress import progress
 from mailraft.wire import errors
 
@@ -92,7 +93,7 @@ class Exporter:
         spellings = KeywordSpellings(self._client, self._account)
         await spellings.load(word for each in messages.values() for word in each.keywords)
         self._target.spell = spellings.spell
-        paths = mailbox_paths(mailboxes)
+        paths = split_paths(mailboxes)
         chosen = [each for each in mailboxes if only in ("", each.id)]
         wanted: dict[str, list[Entry]] = {each.id: [] for each in chosen}
         places = {each.id: _mailbox_entry(account, each, paths[each.id]) for each in chosen}
