@@ -147,7 +147,7 @@ class _Slow:
                 self._special(special)
             elif quoted is not None:
                 self._part.quoted = True
-                self._add(_unescape(quoted))
+                self._add(unescape(quoted))
             elif atom is not None:
                 self._add(atom)
             elif self._part.route is None and self._part.name:
@@ -308,6 +308,6 @@ def _to_bytes(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-def _unescape(quoted: str) -> str:
+def unescape(quoted: str) -> str:
     """Remove the backslash from each quoted pair in the content of a quoted string."""
     return "\\".join([each.replace("\\", "") for each in quoted.split("\\\\")])

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from mailraft.gateway.common.pacing import Pacer, paced
 from mailraft.gateway.imap.search.forest import NO_NODE, Forest
 from mailraft.gateway.imap.search.sorting import arrival_time_s, sent_time_s, sort_paced
+from mailraft.mime.addresses import unescape
 from mailraft.mime.collation import collation_key
 from mailraft.mime.subjects import base_subject
 from mailraft.v1 import message_pb2
@@ -96,6 +97,13 @@ async def _group_by_subject(envelopes: Envelopes) -> _Threads:
     return threads
 
 
+def _hash_id(message_id: str) -> int:
+    """Hash a message ID without its quoting, which is not significant (RFC 5256 section 3)."""
+    if '"' in message_id:
+        message_id = unescape(message_id).replace('"', "")
+    return hash(message_id)
+
+
 async def _link_references(forest: Forest, envelopes: Envelopes) -> dict[int, _Summary]:
     """Link messages to their parents (step 1), and return the messages by node."""
     messages: dict[int, _Summary] = {}
@@ -103,7 +111,7 @@ async def _link_references(forest: Forest, envelopes: Envelopes) -> dict[int, _S
     nodes: dict[int, int] = {}
 
     def find_or_add(message_id: str) -> int:
-        digest = hash(message_id)
+        digest = _hash_id(message_id)
         return nodes.get(digest) or nodes.setdefault(digest, forest.add_node())
 
     async for uid, message in envelopes:
@@ -115,7 +123,7 @@ async def _link_references(forest: Forest, envelopes: Envelopes) -> dict[int, _S
         references: Sequence[str] = message.derived.references or envelope.in_reply_to[:1]
         if len(nodes) >= MESSAGE_IDS_MAX:
             references = [
-                *(each for each in references[:-1] if hash(each) in nodes),
+                *(each for each in references[:-1] if _hash_id(each) in nodes),
                 *references[-1:],
             ]
         parent = NO_NODE

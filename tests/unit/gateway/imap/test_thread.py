@@ -142,3 +142,9 @@ async def test_the_forest_refuses_exactly_the_loops(seed: int) -> None:
             if not ancestor and not parents[child]:
                 parents[child] = parent
         assert list(forest.parents) == parents
+
+
+async def test_quoting_in_message_ids_is_ignored() -> None:
+    """A reference matches an ID that differs from it only in quoting (RFC 5256 section 3)."""
+    messages = [message('"a1"@x.y'), message(2, "a1@x.y"), message(3, '"a\\1"@x.y')]
+    assert await thread(messages) == "(1 (2)(3))"
