@@ -1,1 +1,1 @@
-"""Backups of a cluster, its archived log, and restoring from them (docs/decisions/0012)."""
+"""Cluster backups, log archiving and restores. See docs/decisions/0012."""

@@ -1,1 +1,1 @@
-"""What an operator sees and does, as calls: the commands are thin on top."""
+"""Cluster operations as library calls. The CLI commands are thin wrappers around them."""

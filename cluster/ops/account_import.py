@@ -1,7 +1,7 @@
 """Applies the entries of a passwd-file to accounts.
 
-Every check runs before the first write of a line, so a dry run reports what a real run does, and a
-refused line changes nothing.
+All checks for a line run before its first write, so a dry run reports what a real run would do, and
+a rejected line changes nothing.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _LINE_ERRORS = (
 
 
 class Remark(NamedTuple):
-    """A statement about one line of the file."""
+    """A rejection or notice about one line of the passwd-file."""
 
     line: int
     account: str
@@ -36,12 +36,12 @@ class Remark(NamedTuple):
 
 @dataclass(slots=True)
 class Report:
-    """The result of an import."""
+    """The result of importing a passwd-file."""
 
     passwords: int = 0
     created: list[str] = field(default_factory=list)
     refused: list[Remark] = field(default_factory=list)
-    # These lines were handled as Dovecot handles them, in a way that the operator should know.
+    # Lines that were handled as Dovecot handles them, but in a way that may surprise the operator.
     notices: list[Remark] = field(default_factory=list)
 
 
@@ -57,13 +57,15 @@ class AccountImport:
         """Import all entries. Raises MailraftError if the cluster fails."""
         self._level = (await self._client.capabilities()).feature_level
         first_lines: dict[str, int] = {}
-        # Dovecot looks a user up in lower case, so such a line precedes other spellings.
+        # Dovecot looks up users in lower case, so a lower-case line takes precedence over other
+        # spellings.
         for entry in sorted(entries, key=lambda each: each.user != each.user.lower()):
             try:
                 if not entry.user:
                     raise ValueError(entry.error)
                 account = await self._choose_account(entry.user)
-                # A refused first line also hides later ones, which could unlock the user.
+                # A rejected first line also hides later ones, which could otherwise unlock the
+                # user.
                 first = first_lines.setdefault(account, entry.line)
                 if first == entry.line:
                     await self._import(entry, account)

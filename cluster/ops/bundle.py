@@ -1,7 +1,7 @@
-"""One archive with what support needs to see: mailraft debug bundle.
+"""Builds the archive of diagnostic data for `mailraft debug bundle`.
 
-Keys, certificates, mail and the files of the store are never read. With a Redactor nobody outside
-can tell who has mail here, or where the machines are.
+Keys, certificates, messages and the files of the store are never read. With a Redactor, the archive
+does not reveal who has an account or the addresses of the machines.
 """
 
 from __future__ import annotations
@@ -24,43 +24,47 @@ from mailraft.cluster.ops.redaction import Redactor
 from mailraft.cluster.process import settings
 from mailraft.wire.server.slow_log import EVENT
 
-# Of each file: the end of a log, and all of its slow calls up to a number.
+# Limits per file: the last lines of a log, and the last slow calls from the entire log.
 LOG_LINES_MAX, LINE_CHARS_MAX = 5_000, 16_384
 SLOW_LINES_MAX, AUDIT_LINES_MAX = 1_000, 2_000
 LIBRARIES = ("grpcio", "protobuf", "rocksdict", "pysyncobj", "zstandard", "uvloop")
-SLOW = f'"event": "{EVENT}"'  # in a line of a log
-# In the folder of one process; a log of another name is that process'.
+SLOW = f'"event": "{EVENT}"'  # Marks the log line of a slow call.
+# Files with these names are identified by their directory. Any other file is named after its
+# process.
 _OF_THEIR_FOLDERS = frozenset({"node.toml", "router.toml", "audit.jsonl"})
-# Settings that name files: where they lie says who runs this.
+# Settings that hold paths, which could identify the operator.
 _FILES = frozenset({"map_file", "certs_folder", "data_dir", "audit_file", "log_key_file"})
 
 
 @dataclass(slots=True)
 class Bundle:
-    """Files by their names in the archive. redactor None: everything as it is."""
+    """The contents of a debug bundle, by file name. If `redactor` is None, nothing is redacted."""
 
     redactor: Redactor | None
     files: dict[str, str] = field(default_factory=dict)
-    # What could not be had, and why: that tells something, too.
+    # The files that could not be collected, with the reasons, which are diagnostic information too.
     missing: dict[str, str] = field(default_factory=dict)
 
     def document(self, name: str, value: Any) -> None:
-        """A JSON document."""
+        """Add a value to the bundle as a JSON file."""
         content = value if self.redactor is None else self.redactor.value(value)
         self.files[name] = json.dumps(content, indent=1, ensure_ascii=False) + "\n"
 
     def lines(self, name: str, lines: Iterable[str], *, audit: bool = False) -> None:
-        """A log."""
+        """Add the lines of a log, or of an audit log, to the bundle."""
         if self.redactor is not None:
             lines = self.redactor.audit(lines) if audit else self.redactor.lines(lines)
         self.files[name] = "".join(f"{line}\n" for line in lines)
 
     def text(self, name: str, text: str) -> None:
-        """Anything else."""
+        """Add a plain text file to the bundle."""
         self.files[name] = text if self.redactor is None else self.redactor.text(text)
 
     def write(self, path: Path) -> int:
-        """The archive, for its owner alone; its bytes. Raises OSError; FileExistsError too."""
+        """Write the archive with mode 0600 and return its size in bytes.
+
+        Raises OSError, including FileExistsError if the path already exists.
+        """
         folder = path.name.removesuffix(".tar.gz")
         self.document("missing.json", self.missing)
         with (
@@ -76,7 +80,7 @@ class Bundle:
 
 
 def versions() -> dict[str, str]:
-    """Of this command and what it stands on."""
+    """Return the versions of mailraft, Python, the operating system and the main libraries."""
     found = {"mailraft": metadata.version("mailraft"), "python": platform.python_version()}
     found |= {"system": f"{platform.system()} {platform.release()} {platform.machine()}"}
     for name in LIBRARIES:
@@ -88,7 +92,7 @@ def versions() -> dict[str, str]:
 
 
 def configuration(file: Path, *, redacted: bool) -> dict[str, object]:
-    """Every setting of a process, as it would have it. Raises SettingsError."""
+    """Return the effective settings that a configuration file yields. Raises SettingsError."""
     loaded = settings.load(settings.kind_of(file), file)
     return {
         each.name: {
@@ -100,7 +104,10 @@ def configuration(file: Path, *, redacted: bool) -> dict[str, object]:
 
 
 def audit_file_of(file: Path) -> Path | None:
-    """Where a process with these settings writes its audit log. Raises SettingsError."""
+    """Return the audit log path of the node or router that a configuration file describes.
+
+    Returns None for a gateway, or if the process has no audit file. Raises SettingsError.
+    """
     loaded = settings.load(settings.kind_of(file), file)
     if isinstance(loaded, settings.GatewaySettings):
         return None
@@ -110,7 +117,7 @@ def audit_file_of(file: Path) -> Path | None:
 
 
 def name_of(file: Path) -> str:
-    """What a file is called in the archive: node-1 and n1 are names of processes."""
+    """Return the name of the process that a file belongs to, such as node-1 or n1."""
     if file.name in _OF_THEIR_FOLDERS:
         return file.absolute().parent.name
     return file.name.partition(".")[0]
@@ -126,7 +133,7 @@ def add_configurations(bundle: Bundle, files: Sequence[Path]) -> None:
 
 
 def add_logs(bundle: Bundle, files: Sequence[Path]) -> None:
-    """The end of each, and its slow calls."""
+    """Add the last lines and the slow calls of each log file to the bundle."""
     for file in files:
         name, slow = f"logs/{name_of(file)}.log", deque[str](maxlen=SLOW_LINES_MAX)
         latest = deque[str](maxlen=LOG_LINES_MAX)
@@ -151,7 +158,7 @@ def add_audits(bundle: Bundle, files: Sequence[Path]) -> None:
             with file.open(encoding="utf-8", errors="replace") as lines:
                 latest = deque((each.rstrip("\n") for each in lines), maxlen=AUDIT_LINES_MAX)
         except FileNotFoundError:
-            continue  # nothing was audited there yet
+            continue  # The process has not written an audit entry yet.
         except OSError as error:
             bundle.missing[name] = str(error.strerror)
             continue
@@ -159,10 +166,10 @@ def add_audits(bundle: Bundle, files: Sequence[Path]) -> None:
 
 
 def add_metrics(bundle: Bundle, pages: Mapping[str, str | None]) -> None:
-    """By the names of processes; None: it did not answer."""
+    """Add /metrics pages, keyed by process name. None means that the process did not respond."""
     for process, page in pages.items():
         name = f"metrics/{process}.txt"
         if page is None:
-            bundle.missing[name] = "no answer"
+            bundle.missing[name] = "no response"
         else:
             bundle.text(name, page)

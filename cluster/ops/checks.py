@@ -1,4 +1,6 @@
-"""What `mailraft check hash`, `blobs` and `repair` ask the nodes: each for its own replicas."""
+"""Implements `mailraft check hash`, `blobs` and `repair` by querying each node about its
+replicas.
+"""
 
 from __future__ import annotations
 
@@ -16,24 +18,25 @@ from mailraft.node.common.interfaces import META_GROUP
 from mailraft.node.peers.agreement import Digests, compare
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 
-# Replicas that get writes are at one index now and then, and share earlier ones soon.
+# Replicas that are receiving writes may have no digest at a common index yet, so the comparison is
+# retried.
 TRIES_MAX, TRY_S = 10, 0.5
-AUDIT_S_MAX = 3600.0  # of one replica
+AUDIT_S_MAX = 3600.0  # The timeout for auditing one replica.
 SCRUB_POLL_S = 0.5
-FIRST_MAX = 10  # ids that are printed
-_BEHIND = "is behind: no index in common"
+FIRST_MAX = 10  # The number of body IDs to print.
+_BEHIND = "is behind: no common applied index"
 
 
 @dataclass(slots=True)
 class ShardCompared:
-    """One shard; replicas by the names of their nodes."""
+    """The result of comparing the replicas of one shard, which are identified by node name."""
 
     shard: int
     applied_index: int
     replicas: int
     matching: list[str] = field(default_factory=list)
     differing: list[str] = field(default_factory=list)
-    # Node to why it was not compared.
+    # For each node whose replica could not be compared, the reason.
     missing: dict[str, str] = field(default_factory=dict)
 
     def __str__(self) -> str:
@@ -46,7 +49,7 @@ class ShardCompared:
 
 @dataclass(slots=True)
 class BodiesFound:
-    """One replica. Ids of bodies are log index - ordinal."""
+    """The result of auditing the message bodies of one replica. A body ID is LOG_INDEX-ORDINAL."""
 
     shard: int
     node: str
@@ -77,51 +80,53 @@ class BodiesFound:
 
 @dataclass(slots=True)
 class NodeScrubbed:
-    """One node. scrub: None: it does not answer."""
+    """The scrub result of one node. `scrub` is None if the node did not respond."""
 
     node: str
     scrub: audit_service_pb2.ScrubResponse | None = None
-    found: int = 0  # errors that came up while it was watched
-    done: bool = False  # it has read everything, and all is repaired
+    found: int = 0  # The errors that the node found during this run.
+    done: bool = False  # The node has read all its data and repaired all damage.
 
     @property
     def state(self) -> str:
-        """In words."""
+        """A short description of the node's scrub and repair state."""
         scrub = self.scrub
         if scrub is None:
             return "does not answer"
         if scrub.damage:
-            return f"damaged, and no other replica has it: {scrub.damage}"
+            return f"damaged, and no other replica has an intact copy: {scrub.damage}"
         if scrub.waiting:
-            return f"has set aside {_named(scrub.waiting)}"
+            return f"has quarantined {_named(scrub.waiting)}"
         if scrub.repairing:
-            return f"fetches {_named(scrub.fetching)} again: {scrub.repairing}"
+            return f"is fetching {_named(scrub.fetching)} again: {scrub.repairing}"
         state = "reads" if scrub.running else "whole"
         kept = f", keeps {len(scrub.kept_copies)} copies (mailraft unsafe drop-copies)"
         return state + (kept if scrub.kept_copies else "")
 
     @property
     def damaged(self) -> bool:
-        """Whether something is not repaired (yet)."""
+        """Whether the node has damage that is not yet repaired."""
         scrub = self.scrub
         return scrub is not None and bool(scrub.damage or scrub.waiting or scrub.repairing)
 
 
 @dataclass(slots=True)
 class _Replicas:
-    """What nodes say of the replicas of one shard."""
+    """The digests that nodes report for one shard's replicas, and the quarantined replicas."""
 
     digests: dict[int, Digests] = field(default_factory=dict)
     aside: set[int] = field(default_factory=set)
 
 
 class Checks(Nodes):
-    """async with Checks(cluster_map, credentials) as checks: ..."""
+    """Runs integrity checks on the nodes of a cluster. Use it as an async context manager."""
 
     # ---- hash ------------------------------------------------------------------------------------
 
     async def compare(self) -> list[ShardCompared]:
-        """Every group, at an index that as many replicas as possible have reached."""
+        """Compare the replicas of every Raft group at an index that as many as possible have
+        applied.
+        """
         # The meta group, if the cluster has one, and the shards.
         groups = [*([self.map.meta] if self.map.HasField("meta") else []), *self.map.shards]
         found: dict[int, ShardCompared] = {}
@@ -184,7 +189,7 @@ class Checks(Nodes):
     # ---- blobs -----------------------------------------------------------------------------------
 
     async def audit(self) -> list[BodiesFound]:
-        """Every replica: nodes side by side, the replicas of one node one after the other."""
+        """Audit the bodies of every replica. Nodes run in parallel, each one replica at a time."""
         answers = (await self.ask(self._audit_node)).answers
         found = [each for replicas in answers.values() for each in replicas]
         return sorted(found, key=lambda each: (each.shard, each.node))
@@ -199,7 +204,7 @@ class Checks(Nodes):
     async def _audit(self, node: int, shard: int) -> BodiesFound:
         stub = audit_service_pb2_grpc.AuditServiceStub(self.channel(node))
         request = audit_service_pb2.AuditBodiesRequest(group=shard)
-        found = BodiesFound(shard, self.names[node], error="it ended too early")
+        found = BodiesFound(shard, self.names[node], error="the audit stream ended early")
         try:
             async for response in stub.AuditBodies(request, timeout=AUDIT_S_MAX):
                 if response.complete:
@@ -211,13 +216,16 @@ class Checks(Nodes):
     # ---- repair ----------------------------------------------------------------------------------
 
     async def scrub_states(self) -> list[NodeScrubbed]:
-        """How every node stands, and nothing else."""
+        """Return the scrub state of every node without starting a scrub."""
         found = (await self.ask(self._scrub)).answers
         return [NodeScrubbed(name, found.get(node)) for node, name in self.names.items()]
 
     async def scrub(self, *, timeout_s: float) -> list[NodeScrubbed]:
-        """Have all nodes read everything, and wait until all that was found is repaired, or time
-        is up. A node that gives its store up is gone meanwhile, and begins again.
+        """Start a scrub on every node, and wait until all damage is repaired or the timeout
+        expires.
+
+        A node that abandons a damaged store is unreachable for a while, and its scrub is then
+        started again.
         """
         until_s = time.monotonic() + timeout_s
         return list(await asyncio.gather(*(self._scrubbed(node, until_s) for node in self.names)))
@@ -230,7 +238,8 @@ class Checks(Nodes):
             scrub = found.scrub
             if scrub is not None:
                 found.found += max(0, scrub.errors - (last.errors if last is not None else 0))
-                if before is None:  # it was gone: what it has now, it has not read yet
+                # The node was unreachable, so its current data has not been scrubbed yet.
+                if before is None:
                     before = await self._scrub_or_none(node, begin=True)
                 elif scrub.passes > before.passes and not found.damaged:
                     found.done = True
@@ -258,7 +267,9 @@ class Checks(Nodes):
 async def _meta_status(
     stub: cluster_pb2_grpc.ClusterServiceAsyncStub,
 ) -> list[cluster_pb2.ShardStatus]:
-    """Nothing from a node before 0.3.0, which tells of shards alone."""
+    """Return a node's status of the meta group, or [] if the node is older than 0.3.0 and reports
+    only mail shards.
+    """
     try:
         request = cluster_pb2.GetShardRequest(shard=META_GROUP)
         return [(await stub.GetShard(request, timeout=ASK_S_MAX)).shard]

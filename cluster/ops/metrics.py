@@ -1,4 +1,4 @@
-"""Reads /metrics of processes: rates and latencies between two readings."""
+"""Scrapes the /metrics endpoints of processes, and computes rates and latencies between scrapes."""
 
 from __future__ import annotations
 
@@ -19,19 +19,22 @@ Labels = frozenset[tuple[str, str]]
 
 @dataclass(frozen=True, slots=True)
 class Scrape:
-    """What one process told at a time of the event loop's clock. Empty: it did not answer."""
+    """The samples of one /metrics scrape and its event loop time.
+
+    It is empty if the scrape failed.
+    """
 
     at_s: float = 0.0
     samples: Mapping[str, Mapping[Labels, float]] = field(default_factory=dict)
 
     def total(self, name: str, **labels: str) -> float:
-        """Over all series of a name that have these labels."""
+        """Return the sum of all series of the metric that have the given labels."""
         wanted = labels.items()
         series = self.samples.get(name, {})
         return sum(value for found, value in series.items() if wanted <= found)
 
     def by(self, name: str, label: str) -> dict[str, float]:
-        """By one label."""
+        """Return the sums of a metric's series, grouped by the values of one label."""
         found: dict[str, float] = defaultdict(float)
         for labels, value in self.samples.get(name, {}).items():
             found[dict(labels)[label]] += value
@@ -40,7 +43,7 @@ class Scrape:
 
 @dataclass(frozen=True, slots=True)
 class Between:
-    """Two readings of one process."""
+    """Two scrapes of the same process, from which rates and quantiles are computed."""
 
     before: Scrape
     after: Scrape
@@ -50,7 +53,7 @@ class Between:
         return bool(self.before.samples and self.after.samples)
 
     def rate(self, name: str, **labels: str) -> float:
-        """Of a counter, a second. 0 after a restart, and where nothing is known."""
+        """Return a counter's increase per second, or 0 after a restart or if a scrape failed."""
         elapsed_s = self.after.at_s - self.before.at_s
         if not self.known or elapsed_s <= 0:
             return 0.0
@@ -58,7 +61,7 @@ class Between:
         return max(0.0, more) / elapsed_s
 
     def quantile_s(self, name: str, share: float) -> float:
-        """Of a histogram, as its buckets tell it: the upper end of the one that it falls into."""
+        """Estimate a histogram's quantile as the upper bound of the bucket that it falls into."""
         before, after = (each.by(f"{name}_bucket", "le") for each in (self.before, self.after))
         counts = sorted((float(le), after[le] - before.get(le, 0.0)) for le in after)
         if not counts or counts[-1][1] <= 0:
@@ -68,13 +71,13 @@ class Between:
 
 
 async def scrape_all(addresses: Iterable[str]) -> dict[str, Scrape]:
-    """Every process at once, by its address."""
+    """Scrape all addresses concurrently and return the results by address."""
     asked = list(addresses)
     return dict(zip(asked, await asyncio.gather(*map(scrape, asked)), strict=True))
 
 
 async def scrape(address: str) -> Scrape:
-    """One process, at HOST:PORT."""
+    """Scrape the /metrics endpoint at HOST:PORT. The result is empty if the request fails."""
     page = await page_of(address)
     if page is None:
         return Scrape()
@@ -82,7 +85,7 @@ async def scrape(address: str) -> Scrape:
 
 
 async def page_of(address: str) -> str | None:
-    """The page as it is; None: no answer."""
+    """Fetch the text of the /metrics page, or return None if the request fails."""
     host, port = split_address(address)
     try:
         async with asyncio.timeout(DEADLINE_S):
@@ -98,7 +101,7 @@ async def page_of(address: str) -> str | None:
 
 
 def parse(page: str) -> dict[str, dict[Labels, float]]:
-    """Name to labels to value."""
+    """Parse a Prometheus text page into a mapping from metric name to labels to value."""
     samples: dict[str, dict[Labels, float]] = defaultdict(dict)
     for family in text_string_to_metric_families(page):
         for each in family.samples:
@@ -111,5 +114,5 @@ async def _all(reader: asyncio.StreamReader) -> bytes:
     while more := await reader.read(64 * 1024):
         page += more
         if len(page) > PAGE_BYTES_MAX:
-            raise OSError("the page has no end")
+            raise OSError("the metrics page is too large")
     return page

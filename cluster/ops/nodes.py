@@ -1,4 +1,4 @@
-"""Asks every node of a cluster at once, and tells which of them do not answer."""
+"""Calls all nodes of a cluster concurrently, and collects their responses and errors."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ from mailraft.wire.credentials import AnyCredentials, Options
 
 ASK_S_MAX = 5.0
 MAP_S_MAX = 2.0
-ROUTER = 0  # nodes are numbered from 1
+ROUTER = 0  # The pseudo node number of the router; real nodes are numbered from 1.
 
 Answer = TypeVar("Answer")
 
 
 @dataclass(frozen=True, slots=True)
 class Answers(Generic[Answer]):
-    """By number of the node, in the order in which they were asked."""
+    """The responses and errors of a call to several nodes, by node number and in request order."""
 
     answers: dict[int, Answer] = field(default_factory=dict)
     errors: dict[int, errors.MailraftError] = field(default_factory=dict)
 
     def check(self) -> None:
-        """Raises what a node refuses the call with. One that does not answer may be down."""
+        """Raise the error of any node that rejected the call.
+
+        Unreachable nodes are ignored, because they may be down.
+        """
         for error in self.errors.values():
             if not isinstance(error, errors.UnavailableError | errors.TimedOutError):
                 raise error
 
 
 class Nodes:
-    """async with Nodes(cluster_map, credentials) as nodes: ...
-
-    Keeps a channel to every node that it has asked.
-    """
+    """A pool of channels to the nodes of a cluster map. Use it as an async context manager."""
 
     def __init__(
         self,
@@ -49,10 +49,10 @@ class Nodes:
         *,
         router: str = "",
     ) -> None:
-        """router: the address of one, which can be asked as number ROUTER."""
+        """Create the pool. If `router` is an address, it can be called as node number ROUTER."""
         self.map = cluster_map
         there = [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
-        self.names = {node.id: node.name for node in there}  # of those that have not left
+        self.names = {node.id: node.name for node in there}  # Removed nodes are excluded.
         self._addresses = {ROUTER: router} | {node.id: node.address for node in cluster_map.nodes}
         self._channels = Channels(credentials, options)
 
@@ -73,7 +73,9 @@ class Nodes:
         call: Callable[[int], Awaitable[Answer]],
         nodes: Iterable[int] | None = None,
     ) -> Answers[Answer]:
-        """`call` gets the number of each. nodes: default: all that have not left."""
+        """Run `call(node)` concurrently for the given nodes, by default all that were not
+        removed.
+        """
         found: Answers[Answer] = Answers()
 
         async def one(node: int) -> Any:
@@ -91,7 +93,10 @@ class Nodes:
         return found
 
     async def map_of(self, node: int, timeout_s: float = MAP_S_MAX) -> cluster_pb2.ClusterMap:
-        """As it knows it, with the leaders that it knows. Raises AioRpcError."""
+        """Fetch a node's view of the cluster map, including the known leaders.
+
+        Raises AioRpcError.
+        """
         stub = cluster_pb2_grpc.ClusterServiceStub(self.channel(node))
         answer = await stub.GetClusterMap(cluster_pb2.GetClusterMapRequest(), timeout=timeout_s)
         found: cluster_pb2.ClusterMap = answer.map
@@ -100,12 +105,15 @@ class Nodes:
     async def maps(
         self, nodes: Iterable[int] | None = None
     ) -> Mapping[int, cluster_pb2.ClusterMap]:
-        """Those of the nodes that answer."""
+        """Fetch the cluster map from each node, omitting the nodes that do not respond."""
         return (await self.ask(self.map_of, nodes)).answers
 
 
 def leaders(maps: Mapping[int, cluster_pb2.ClusterMap]) -> dict[int, cluster_pb2.LeaderHint]:
-    """Shard to the leader of the highest term that any node knows, if that one answers itself."""
+    """Return, for each shard, the leader with the highest term in any of the maps.
+
+    A shard is omitted if that leader's own map is missing, because it did not respond.
+    """
     newest: dict[int, cluster_pb2.LeaderHint] = {}
     for cluster_map in maps.values():
         for shard in cluster_map.shards:

@@ -1,7 +1,7 @@
-"""What an operator does to a cluster, as calls: for the CLI, the local cluster and rehearsals.
+"""The client for the administrative API, used by the CLI, the local cluster and tests.
 
-Talks to a router, which finds who leads the meta group. Every call is safe to try again, and is,
-until its deadline.
+It connects to a router or node and follows redirects to the leader of the meta group. Every call is
+idempotent and is retried until its deadline.
 """
 
 from __future__ import annotations
@@ -42,10 +42,12 @@ _Jobs = job_pb2_grpc.JobServiceStub
 
 
 class Operator:
-    """async with Operator(address, credentials) as operator: ...
+    """A client for cluster administration.
 
-    Methods raise MailraftError, with the reasons that admin.proto and job.proto name.
-    validate: answer what would happen, and change nothing.
+    Use it as an async context manager.
+
+    Methods raise MailraftError with the reasons listed in admin.proto and job.proto. With
+    `validate`, a method returns what would happen without changing anything.
     """
 
     def __init__(
@@ -61,32 +63,37 @@ class Operator:
     async def __aexit__(self, *_: object) -> None:
         await self._channels.close()
 
-    # ---- what there is
+    # ---- cluster state ---------------------------------------------------------------------------
 
     async def map(self) -> cluster_pb2.ClusterMap:
-        """The map with the leaders that are known."""
+        """Fetch the cluster map, including the known leaders."""
         request = cluster_pb2.GetClusterMapRequest()
         return (await self._call(lambda to: _Cluster(to).GetClusterMap, request)).map
 
     async def status(self) -> admin_pb2.GetClusterStatusResponse:
-        """How everything does, as the meta group's leader hears it."""
+        """Fetch the cluster status as the leader of the meta group sees it."""
         request = admin_pb2.GetClusterStatusRequest()
         return await self._call(lambda to: _Admin(to).GetClusterStatus, request)
 
     async def newest_map(self, *, deadline_s: float = DEADLINE_S) -> cluster_pb2.ClusterMap:
-        """The map with all that the meta group had decided when this was called."""
+        """Fetch a cluster map that includes every change committed before this call."""
         epoch = (await self._settings()).epoch
         until_s = time.monotonic() + deadline_s
         while (found := await self.map()).epoch < epoch:
             if time.monotonic() > until_s:
-                raise errors.DeadlineExceededError(f"the map is at {found.epoch}, not {epoch}")
+                raise errors.DeadlineExceededError(
+                    f"the cluster map is still at epoch {found.epoch}, expected {epoch}"
+                )
             await asyncio.sleep(PAUSE_S)
         return found
 
     # ---- nodes
 
     async def add_node(self, node: cluster_pb2.Node, *, validate: bool = False) -> cluster_pb2.Node:
-        """The node with its number; the same name and address are the same node."""
+        """Add a node and return it with its assigned number.
+
+        Repeating the call with the same name and address returns the same node.
+        """
         request = self._change(admin_pb2.AddNodeRequest(node=node), validate)
         return (await self._call(lambda to: _Admin(to).AddNode, request)).node
 
@@ -103,7 +110,7 @@ class Operator:
         return (await self._call(lambda to: _Admin(to).DecommissionNode, request)).job
 
     async def remove(self, node: int, *, validate: bool = False) -> cluster_pb2.Node:
-        """Of a node that is lost for good."""
+        """Remove a node that is permanently lost."""
         request = self._change(admin_pb2.RemoveNodeRequest(node_id=node), validate)
         return (await self._call(lambda to: _Admin(to).RemoveNode, request)).node
 
@@ -112,13 +119,18 @@ class Operator:
     async def move(
         self, shard: int, source: int, to: int = 0, *, validate: bool = False
     ) -> job_pb2.Job:
-        """to: 0 lets placement choose."""
+        """Start moving a shard's replica from node `source` to node `to`.
+
+        If `to` is 0, the placement rules choose the destination.
+        """
         spec = job_pb2.MoveSpec(shard=shard, from_node_id=source, to_node_id=to)
         request = self._change(admin_pb2.MoveShardRequest(move=spec), validate)
         return (await self._call(lambda to: _Admin(to).MoveShard, request)).job
 
     async def transfer(self, shard: int, replica: int = 0, *, validate: bool = False) -> None:
-        """Hand leadership over; replica 0: to whoever is furthest ahead."""
+        """Transfer a shard's leadership to a replica, or to the most up-to-date one if `replica` is
+        0.
+        """
         request = admin_pb2.TransferLeadershipRequest(shard=shard, to_replica_id=replica)
         self._change(request, validate)
         await self._call(lambda to: _Admin(to).TransferLeadership, request)
@@ -133,7 +145,10 @@ class Operator:
     # ---- versions
 
     async def finalize(self, feature_level: int = 0, *, validate: bool = False) -> int:
-        """Enable a feature level, 0: the highest that all nodes understand; that in force then."""
+        """Enable a feature level and return the level that is then in force.
+
+        The value 0 selects the highest level that all nodes support.
+        """
         request = admin_pb2.FinalizeUpgradeRequest(feature_level=feature_level)
         self._change(request, validate)
         return (await self._call(lambda to: _Admin(to).FinalizeUpgrade, request)).feature_level
@@ -158,7 +173,9 @@ class Operator:
         return (await self._call(lambda to: _Jobs(to).GetJob, request)).job
 
     async def jobs(self, *, open_only: bool = False, parent: str = "") -> list[job_pb2.Job]:
-        """Newest first."""
+        """List jobs, newest first, optionally only the unfinished ones or the children of
+        `parent`.
+        """
         states = [each for each in job_pb2.JobState.values() if each and each not in FINISHED]
         request = job_pb2.ListJobsRequest(
             page_size=_PAGE, states=states if open_only else [], parent_job_id=parent
@@ -176,9 +193,9 @@ class Operator:
         return (await self._call(lambda to: _Jobs(to).CancelJob, request)).job
 
     async def watch(self, job_id: str, *, deadline_s: float) -> AsyncIterator[job_pb2.Job]:
-        """The job as it is and as it changes, until it is finished; goes on at the next leader.
+        """Yield the job's current state and each later change until it finishes.
 
-        Raises DeadlineExceededError.
+        The watch survives leader changes. Raises DeadlineExceededError after `deadline_s`.
         """
         until_s, seen = time.monotonic() + deadline_s, -1
         while True:
@@ -189,17 +206,19 @@ class Operator:
             if job.state in FINISHED:
                 return
             if time.monotonic() > until_s:
-                raise errors.DeadlineExceededError(f"job {job_id} goes on: {job.activity}")
+                raise errors.DeadlineExceededError(f"job {job_id} is still running: {job.activity}")
             await asyncio.sleep(PAUSE_S)
 
     async def finished(self, job_id: str, *, deadline_s: float) -> job_pb2.Job:
-        """Wait for the end of a job; how it ended. Raises DeadlineExceededError."""
+        """Wait for a job to finish and return its final state. Raises DeadlineExceededError."""
         return [job async for job in self.watch(job_id, deadline_s=deadline_s)][-1]
 
-    # ---- inside
+    # ---- helpers ---------------------------------------------------------------------------------
 
     def _change(self, request: Request, validate: bool) -> Request:
-        """Name it, so that it is done once, however often it is tried."""
+        """Set a new request ID, which makes retries of the request idempotent, and
+        `validate_only`.
+        """
         change: Any = request
         change.request_id, change.validate_only = self._ids.next(), validate
         return request
@@ -213,7 +232,7 @@ class Operator:
         method: Callable[[grpc.aio.Channel], Callable[..., Awaitable[Answer]]],
         request: Message,
     ) -> Answer:
-        """One call, tried again as its error allows."""
+        """Make an RPC, and retry it after temporary errors until the deadline."""
         until_s, address = time.monotonic() + self._deadline_s, self._address
         while True:
             call = method(self._channels.to(address))
@@ -230,7 +249,11 @@ class Operator:
             await asyncio.sleep(PAUSE_S)
 
     async def _next_address(self, failed: errors.MailraftError) -> str:
-        """A router finds the leader itself; a node only names it."""
+        """Return the address for the next attempt.
+
+        A router forwards calls to the leader itself, but a node only identifies the leader in its
+        error.
+        """
         if isinstance(failed.detail, error_pb2.NotLeader):
             for node in (await self.map()).nodes:
                 if node.id == failed.detail.leader_node_id:
@@ -239,14 +262,17 @@ class Operator:
 
 
 def _passes(error: errors.MailraftError) -> bool:
-    """Whether the same call may do better later: every mutation has its request_id."""
+    """Return whether a call may be retried after this error.
+
+    Retries are safe because every mutation has a request ID.
+    """
     return error.retryable or isinstance(
         error, errors.UnavailableError | errors.DeadlineExceededError
     )
 
 
 def _late(error: errors.MailraftError, deadline_s: float) -> errors.MailraftError:
-    """A server that was too slow tells nothing itself: gRPC's own words are no help."""
+    """Replace gRPC's uninformative timeout error with one that states the deadline."""
     if isinstance(error, errors.TimedOutError) and not error.reason:
-        return errors.DeadlineExceededError(f"no answer within {deadline_s:.0f} s")
+        return errors.DeadlineExceededError(f"no response within {deadline_s:.0f} s")
     return error

@@ -29,7 +29,7 @@ _ALL_NETWORKS: Final = frozenset(map(ipaddress.ip_network, ("0.0.0.0/0", "::/0")
 
 @dataclass(slots=True)
 class Entry:
-    """One line that is not a comment."""
+    """One parsed line of a passwd-file that is neither blank nor a comment."""
 
     line: int
     # The user is empty if the line has no valid name, because the text could be a password.
@@ -82,7 +82,7 @@ def _parse_line(line: str, entry: Entry) -> None:
 def _apply_login_rules(options: Mapping[str, str], entry: Entry) -> None:
     # A key can be conditional, as in `nologin:protected` or `nologin:protocol=imap`.
     keys = {key.partition(":")[0]: value for key, value in options.items()}
-    # Dovecot looks only at the presence of these two, so `nologin=n` also locks the user.
+    # Dovecot checks only whether these two fields are present, so `nologin=n` also locks the user.
     if locks := sorted(keys.keys() & {"nologin", "fail"}):
         entry.locked = f"the line has {locks[0]}"
     elif unsupported := sorted(keys.keys() & _UNSUPPORTED):

@@ -1,7 +1,7 @@
-"""How fast a cluster or a disk is, and whether that is what mailraft needs.
+"""Measures the performance of a cluster or a disk, and compares it with what mailraft needs.
 
-Harmless: small synced writes into a file that goes, calls that do nothing, and small deliveries
-into an account that is deleted again; all bounded in number and time.
+The measurements are safe in production and limited in number and duration. They consist of small
+synced writes to a temporary file, empty RPCs, and small deliveries to a temporary account.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials
 
-# What is expected, in milliseconds. Every acknowledged write waits for a synced write on a majority
-# of disks and for a round trip between nodes: much more than this, and mail waits for them.
+# The thresholds, in milliseconds. Every acknowledged write waits for a synced write on a majority
+# of disks and for a round trip between nodes, so higher latencies delay deliveries.
 SYNC_P50_MS_MAX, SYNC_P99_MS_MAX = 10.0, 50.0
 ROUND_TRIP_P50_MS_MAX = 5.0
 DELIVERIES_PER_S_MIN, DELIVERY_P99_MS_MAX = 100.0, 500.0
@@ -35,12 +35,12 @@ ROUNDS, MEASURE_S_MAX = 30, 60.0
 FOLDER_ROUNDS = 100
 CALLERS, MESSAGE_BYTES = 16, 4_096
 ACCOUNT_PREFIX = "perf-check-"
-LATE_S_MAX = 10.0  # for the last deliveries, and for the account to go
+LATE_S_MAX = 10.0  # The time allowed for the last deliveries, and for deleting the account.
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that was measured. figures and expected: for people."""
+    """The result of one measurement. `figures` and `expected` are human-readable text."""
 
     what: str
     figures: str
@@ -53,7 +53,7 @@ class Finding:
 
 
 def of_sync(where: str, took_us: Sequence[int]) -> Finding:
-    """Small synced writes to a disk."""
+    """Evaluate the latencies of small synced writes to a disk."""
     p50, p99 = _ms(took_us, 50), _ms(took_us, 99)
     return Finding(
         f"{where} synced write",
@@ -64,11 +64,11 @@ def of_sync(where: str, took_us: Sequence[int]) -> Finding:
 
 
 def of_peer(here: str, there: str, measured: pb.PeerMeasured) -> Finding:
-    """Calls between two nodes."""
+    """Evaluate the RPC round-trip times between two nodes."""
     expected = f"p50 below {ROUND_TRIP_P50_MS_MAX:g} ms"
     if not measured.round_trip_us:
         return Finding(
-            f"{here} to {there} round trip", measured.error or "no answer", expected, good=False
+            f"{here} to {there} round trip", measured.error or "no response", expected, good=False
         )
     p50, p99 = _ms(measured.round_trip_us, 50), _ms(measured.round_trip_us, 99)
     figures = f"p50={p50:.1f} ms p99={p99:.1f} ms"
@@ -78,7 +78,7 @@ def of_peer(here: str, there: str, measured: pb.PeerMeasured) -> Finding:
 
 
 def of_deliveries(took_us: Sequence[int], failed: int, seconds: float) -> Finding:
-    """Small deliveries, acknowledged as usual."""
+    """Evaluate the rate and latency of small deliveries at the default acknowledgement level."""
     rate = len(took_us) / seconds
     p99 = _ms(took_us, 99) if took_us else float("inf")
     figures = f"{rate:.0f}/s of {MESSAGE_BYTES} bytes, p99={p99:.0f} ms"
@@ -100,17 +100,20 @@ def _ms(took_us: Sequence[int], percent: int) -> float:
 
 
 def check_folder(folder: Path) -> list[Finding]:
-    """The disk that a folder is on. Raises SettingsError."""
+    """Measure synced writes on the disk that holds a directory. Raises SettingsError."""
     try:
         return [of_sync(str(folder), synced_writes_us(folder, FOLDER_ROUNDS))]
     except OSError as error:
-        raise SettingsError(f"cannot write into {folder}: {error.strerror}") from error
+        raise SettingsError(f"cannot write to {folder}: {error.strerror}") from error
 
 
 async def check_nodes(
     cluster_map: cluster_pb2.ClusterMap, credentials: AnyCredentials
 ) -> list[Finding]:
-    """Every node's disk, and its way to every other. Raises OverloadedError while another asks."""
+    """Measure each node's disk and its round-trip time to every other node.
+
+    Raises OverloadedError if another measurement is running.
+    """
     request = pb.MeasureRequest(cluster_id=cluster_map.cluster_id, rounds=ROUNDS)
     async with Nodes(cluster_map, credentials) as nodes:
 
@@ -127,13 +130,13 @@ async def check_nodes(
         peers = measured.peers
         found += [of_peer(name[node], name.get(each.node_id, "?"), each) for each in peers]
     found += [
-        Finding(name[node], "does not answer", "an answer", good=False) for node in asked.errors
+        Finding(name[node], "does not respond", "a response", good=False) for node in asked.errors
     ]
     return found
 
 
 async def check_deliveries(client: AsyncClient, seconds: float) -> list[Finding]:
-    """Deliver for so long into an account of its own, which is deleted again."""
+    """Measure deliveries for `seconds`, using a temporary account that is deleted afterwards."""
     account = f"{ACCOUNT_PREFIX}{uuid4()}"
     await client.create_account(account)
     try:
@@ -144,13 +147,16 @@ async def check_deliveries(client: AsyncClient, seconds: float) -> list[Finding]
 
 
 async def _left_over(client: AsyncClient, account: str) -> Finding | None:
-    """Delete it; what to tell if that did not go."""
+    """Delete the temporary account. Return a Finding that reports a failure, or None on success."""
     try:
         async with asyncio.timeout(LATE_S_MAX):
             await client.delete_account(account, force=True)
     except (errors.MailraftError, TimeoutError) as error:
         return Finding(
-            f"account {account}", f"is left ({type(error).__name__})", "gone", good=False
+            f"account {account}",
+            f"could not be deleted ({type(error).__name__})",
+            "gone",
+            good=False,
         )
     return None
 

@@ -1,9 +1,10 @@
-"""Groups that lost the majority of their voters for good: which copy goes on, what may be lost.
+"""Recovers Raft groups that have permanently lost a majority of their voters.
 
-`plan` is pure. What a group has acknowledged is on a majority of its voters. Of the copies that are
-left, on whichever node and in whatever condition, the one whose log ends highest (term, then index)
-holds all that any of them knows to be committed (Raft section 5.4.1); what only the lost ones had,
-nobody can know.
+`plan` is a pure function that chooses the copy to continue from and determines what may be lost.
+Every acknowledged write is stored on a majority of the voters. Among the surviving copies, on any
+node and in any condition, the one with the most up-to-date log (by term, then index) contains every
+entry that any of them knows to be committed (Raft section 5.4.1). Entries that only the lost
+replicas stored cannot be detected.
 """
 
 from __future__ import annotations
@@ -29,58 +30,61 @@ from mailraft.wire.credentials import AnyCredentials
 
 FORCE_S_MAX = 20.0
 DROP_S_MAX = 60.0
-# And so much more for a copy that is brought in.
+# The assumed speed of importing a quarantined copy, by which the timeout is extended.
 BROUGHT_BYTES_PER_S = 4 * 1024 * 1024
-# How long copies that a node still reads are waited for.
+# How long to wait for nodes that are still reading their copies.
 READ_S_MAX = 150.0
-# A group of one elects itself, and the controller writes it into the map, within this.
+# How long to wait for the single-replica group to elect itself and appear in the cluster map.
 SETTLED_S_MAX = 60.0
 LOOK_EVERY_S = 0.5
 
-# By number of the node.
+# The survey responses by node number.
 Surveyed = Mapping[int, pb.SurveyResponse]
 
 
 class NotRecoveredError(ClusterError):
-    """A group was forced, and it does not serve yet."""
+    """A group was forced to a single replica but is not serving yet."""
 
     exit_code = ExitCode.UNAVAILABLE
     reason = "NOT_RECOVERED"
 
 
 class UnreadableError(ClusterError):
-    """What was to go on cannot be read. Nothing has changed."""
+    """The copy that was chosen for recovery cannot be read. Nothing was changed."""
 
     reason = "COPY_UNREADABLE"
 
 
 class StillLostError(ClusterError):
-    """What is kept may be needed."""
+    """The kept copies cannot be dropped, because a group still lacks a quorum and may need them."""
 
     reason = "MAJORITY_LOST"
 
 
 class NoSuchCopyError(ClusterError):
-    """A copy was chosen that is not there."""
+    """The copy that the operator chose does not exist or is unusable."""
 
     reason = "NO_SUCH_COPY"
 
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """A group that cannot elect anybody. survivor None: nothing of it is left."""
+    """A Raft group that cannot elect a leader. `survivor` is None if no usable copy remains."""
 
     group: GroupId
     voters: tuple[ReplicaId, ...]
-    able: int  # voters that could still vote
-    survivor: pb.SurveyedReplica | None  # what goes on, replica or copy
-    copies: Sequence[pb.SurveyedReplica]  # all that is left, replicas too: the furthest first
-    committed: int  # up to where anybody that is left knows that the log is committed
-    line: int = 0  # how often it was forced
+    able: int  # The number of voters that can still vote.
+    survivor: pb.SurveyedReplica | None  # The replica or quarantined copy to continue from.
+    # All remaining replicas and copies, the most up-to-date first.
+    copies: Sequence[pb.SurveyedReplica]
+    committed: int  # The highest index that any remaining copy knows to be committed.
+    line: int = 0  # The number of earlier forced recoveries of the group.
 
     @property
     def others(self) -> Mapping[ReplicaId, int]:
-        """The other replicas that answered, by how much less they have than what goes on."""
+        """The other responding replicas, each with the number of entries that it lags the
+        survivor.
+        """
         best = self.survivor
         return {
             each.replica_id: best.last_index - each.last_index if best is not None else 0
@@ -90,7 +94,7 @@ class Lost:
 
     @property
     def given_up(self) -> list[int]:
-        """Nodes whose replicas never count again, though some of them may answer."""
+        """The nodes whose replicas are excluded permanently, even if those nodes still respond."""
         kept = node_of(self.survivor.replica_id) if self.survivor is not None else 0
         members = {node_of(each) for each in (*self.voters, *self.others)}
         return sorted(members - {kept})
@@ -98,13 +102,18 @@ class Lost:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The meta group comes first: the other groups are recorded there."""
+    """A recovery plan.
+
+    The meta group comes first in `lost`, because the recovery of the other groups is recorded in
+    it.
+    """
 
     map: cluster_pb2.ClusterMap
     lost: Sequence[Lost]
-    silent: Sequence[int]  # nodes that do not answer
-    unread: Sequence[tuple[int, pb.UnreadCopies]] = ()  # by node: copies that could not be read
-    kept: Sequence[tuple[int, str]] = ()  # by node: what stays until an operator says so
+    silent: Sequence[int]  # The nodes that did not respond.
+    # The copies that could not be read, with their nodes.
+    unread: Sequence[tuple[int, pb.UnreadCopies]] = ()
+    kept: Sequence[tuple[int, str]] = ()  # The copies that nodes keep until an operator drops them.
 
     @property
     def recoverable(self) -> list[Lost]:
@@ -112,11 +121,15 @@ class Plan:
 
     @property
     def given_up(self) -> list[int]:
-        """Nodes whose replicas are given up by this plan."""
+        """The nodes whose replicas this plan abandons."""
         return sorted({node for each in self.recoverable for node in each.given_up})
 
     def choose(self, group: GroupId, node: int, copy: str) -> Plan:
-        """Another copy than the furthest. Raises NoSuchCopyError."""
+        """Return a plan that recovers the group from the given copy instead of the most up-to-date
+        one.
+
+        Raises NoSuchCopyError if the group needs no recovery or the copy is unusable.
+        """
         for at, lost in enumerate(self.lost):
             for each in lost.copies if lost.group == group else ():
                 if (node_of(each.replica_id), each.copy) == (node, copy) and each.last_term:
@@ -124,12 +137,12 @@ class Plan:
                     return replace(self, lost=[*self.lost[:at], chosen, *self.lost[at + 1 :]])
         raise NoSuchCopyError(
             f"{f's{group}' if group else 'meta'} has not lost its majority, or "
-            f"{self.place(node, copy)} has no copy of it that could go on",
-            "see what there is: mailraft unsafe recover --dry-run",
+            f"{self.place(node, copy)} has no usable copy of it",
+            "list the copies: mailraft unsafe recover --dry-run",
         )
 
     def place(self, node: int, copy: str) -> str:
-        """As `choose` is asked for it: n1, or n1:quarantine."""
+        """Format the location of a copy as --copy accepts it: n1, or n1:quarantine."""
         return f"{self.name(node)}:{copy}" if copy else self.name(node)
 
     def name(self, node: int) -> str:
@@ -138,7 +151,7 @@ class Plan:
 
 
 def plan(cluster_map: cluster_pb2.ClusterMap, surveys: Surveyed) -> Plan:
-    """What to do, from the newest map that is left and from what the nodes answered."""
+    """Compute a recovery plan from the newest surviving cluster map and the nodes' surveys."""
     there = [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
     groups = [cluster_map.meta, *cluster_map.shards]
     found = [_judged(shard, surveys) for shard in groups]
@@ -152,7 +165,7 @@ def plan(cluster_map: cluster_pb2.ClusterMap, surveys: Surveyed) -> Plan:
 
 
 def _judged(shard: cluster_pb2.Shard, surveys: Surveyed) -> Lost | None:
-    """None: it has a leader, or can elect one."""
+    """Assess one group, and return None if it has a leader or can elect one."""
     replicas = [
         each
         for node in sorted(surveys)
@@ -173,8 +186,8 @@ def _judged(shard: cluster_pb2.Shard, surveys: Surveyed) -> Lost | None:
         each for node in sorted(surveys) for each in surveys[node].copies if each.group == shard.id
     ]
     left = sorted([*replicas, *aside], key=_worth, reverse=True)
-    # Who missed that the group was forced before has a history that was given up then. Where
-    # nothing was ever in the log, there is an empty disk.
+    # A copy that missed an earlier forced recovery belongs to an abandoned history. A copy whose
+    # log was always empty comes from an empty disk. Neither can be the survivor.
     line = forcing.times_forced(version)
     able_to_go_on = [e for e in left if e.last_term and is_of(e, line)]
     committed = max((max(e.commit_index, e.applied_index) for e in able_to_go_on), default=0)
@@ -183,44 +196,53 @@ def _judged(shard: cluster_pb2.Shard, surveys: Surveyed) -> Lost | None:
 
 
 def condition(copy: pb.SurveyedReplica, line: int) -> str:
-    """In words. line: how often its group was forced by now."""
+    """Describe the condition of a copy.
+
+    `generation` is the number of forced recoveries that its group has had.
+    """
     if copy.copy:
-        words = ["set aside"]
+        words = ["quarantined"]
     elif copy.stopped:
-        words = ["set aside" if copy.set_aside else "stopped"]
+        words = ["quarantined" if copy.set_aside else "stopped"]
     elif copy.refilling:
-        words = ["is being filled again after damage"]
+        words = ["is being rebuilt after damage"]
     else:
-        words = ["began on an empty disk" if copy.amnesic else "runs"]
+        words = ["started with an empty disk" if copy.amnesic else "runs"]
     if copy.last_term and not is_of(copy, line):
-        words.append("given up when the shard was recovered before")
+        words.append("abandoned in an earlier recovery")
     if not copy.last_term and not copy.damage:
         words.append("has no log")
     return ", ".join(words) + (f": {copy.damage}" if copy.damage else "")
 
 
 def is_of(copy: pb.SurveyedReplica, line: int) -> bool:
-    """Whether its group had been forced so often when it was written."""
+    """Return whether the copy was written after exactly `generation` forced recoveries of its
+    group.
+    """
     return forcing.times_forced(copy.configuration.version) == line
 
 
 def _worth(copy: pb.SurveyedReplica) -> tuple[int, int, bool, bool, int]:
-    """At the same place one that runs before one that was damaged, or has to be brought in."""
+    """Return the sort key of a copy.
+
+    Among equally up-to-date logs, a running and intact replica ranks above one that was damaged or
+    must be imported.
+    """
     whole = not copy.amnesic and not copy.refilling
     return copy.last_term, copy.last_index, not copy.stopped, whole, -copy.replica_id
 
 
-# ---- asking and doing ----------------------------------------------------------------------------
+# ---- surveying and forcing -----------------------------------------------------------------------
 
 
 class Recovery:
-    """What is left of a cluster, asked of its nodes, and how it goes on."""
+    """Surveys the surviving nodes of a cluster and forces groups to continue without a quorum."""
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes, self._map = nodes, nodes.map
 
     async def look(self) -> Plan:
-        """Ask every node, and plan by the newest map among them."""
+        """Survey every node and compute a recovery plan from the newest cluster map among them."""
         until_s = time.monotonic() + READ_S_MAX
         found = await self._survey()
         while _reads(found) and time.monotonic() < until_s:
@@ -228,17 +250,18 @@ class Recovery:
             found = await self._survey()
         newest = max(found.values(), key=lambda each: each.epoch, default=None)
         if newest is None:
-            raise errors.QuorumUnavailableError("no node answers")
+            raise errors.QuorumUnavailableError("no node responds")
         if newest.epoch > self._map.epoch:
             self._map = await self._nodes.map_of(newest.node_id, ASK_S_MAX)
         return plan(self._map, found)
 
     async def force(self, lost: Lost) -> int:
-        """Let its survivor go on alone, and wait until that is in the map and serves. Answers how
-        many bodies of messages were lost with it.
+        """Make the group's survivor its only voter, and wait until it leads and is in the cluster
+        map.
 
-        Raises JobConflictError if anything is no more as it was planned, NotRecoveredError,
-        UnreadableError.
+        Returns the number of message bodies that were lost. Raises JobConflictError if the state
+        has changed since planning, NotRecoveredError on timeout, and UnreadableError if the copy
+        cannot be read.
         """
         assert lost.survivor is not None
         node = node_of(lost.survivor.replica_id)
@@ -263,15 +286,18 @@ class Recovery:
         while not await self._settled(node, lost.group, answer.replica_id):
             if time.monotonic() > until_s:
                 raise NotRecoveredError(
-                    f"shard {lost.group} was forced, and is not in the map after "
-                    f"{SETTLED_S_MAX:.0f} s",
-                    "see the log of its node, and run the command again",
+                    f"shard {lost.group} was forced to one replica, but the cluster map does "
+                    f"not show it after {SETTLED_S_MAX:.0f} s",
+                    "check the log of its node, and run the command again",
                 )
             await asyncio.sleep(LOOK_EVERY_S)
         return answer.lost_bodies
 
     async def drop(self, kept: Sequence[tuple[int, str]]) -> None:
-        """Have nodes remove what they keep of before groups were forced. Raises MailraftError."""
+        """Make nodes delete the copies that they kept from before a recovery.
+
+        Raises MailraftError.
+        """
         for node in sorted({node for node, _ in kept}):
             request = pb.DropCopiesRequest(
                 cluster_id=self._map.cluster_id, copies=[name for at, name in kept if at == node]
@@ -283,7 +309,9 @@ class Recovery:
                 raise errors.from_rpc_error(error) from None
 
     async def _settled(self, node: int, group: GroupId, replica: ReplicaId) -> bool:
-        """Whether a node leads a group alone, and its map says so."""
+        """Return whether the node's cluster map lists the replica as a member and leader of the
+        group.
+        """
         try:
             current = await self._nodes.map_of(node, ASK_S_MAX)
         except grpc.aio.AioRpcError:
@@ -304,22 +332,23 @@ class Recovery:
         for node, error in found.errors.items():
             if isinstance(error, errors.UnimplementedError):
                 raise ClusterError(
-                    f"node {node} runs a version that does not know this command",
-                    "bring it to this version first",
+                    f"node {node} runs a version that does not support this command",
+                    "upgrade it to this version first",
                 )
-        found.check()  # a node that refuses is there: taken for dead it would be given up
+        # A node that rejects the call is alive, and must not be abandoned as if it were dead.
+        found.check()
         return {each.node_id: each for each in found.answers.values()}
 
 
 @asynccontextmanager
 async def opened(operator: Operator, credentials: AnyCredentials) -> AsyncIterator[Recovery]:
-    """For the cluster that the operator's process is of; that one's map names the nodes."""
+    """Open a ForcedRecovery for the nodes in the cluster map that `operator` returns."""
     async with Nodes(await operator.map(), credentials) as nodes:
         yield Recovery(nodes)
 
 
 def _reads(surveys: Surveyed) -> bool:
-    """Whether a node has copies that it has not read yet."""
+    """Return whether any node is still reading its copies."""
     return any(each.pending for node in surveys.values() for each in node.unread)  # tidy: a dict
 
 

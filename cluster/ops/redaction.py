@@ -1,8 +1,9 @@
-"""Takes out of log and audit lines what could name somebody, for a debug bundle.
+"""Removes identifying data from log and audit lines, for debug bundles.
 
-Log lines hold no word of mail, and accounts as keyed hashes (mailraft.wire.server.observed). This
-goes further, for eyes outside: addresses of people, machines and networks become stand-ins, the
-same within one bundle, and of an exception only where it happened is left.
+Logs already contain no message content, and show accounts only as keyed hashes (see
+mailraft.wire.server.observed). Bundles are shared with outsiders, so this module goes further. It
+replaces email, host and IP addresses with pseudonyms that are consistent within one bundle, and
+reduces exceptions to their types and code locations.
 """
 
 from __future__ import annotations
@@ -22,22 +23,22 @@ _IPV6 = re.compile(
     r"|(?<![\w:])(?:[0-9a-fA-F]{1,4}:){3,}[0-9a-fA-F:]*\w"
     r"|(?<![\w:])(?:[0-9a-fA-F]{1,4}:)+:[0-9a-fA-F:]*"
 )
-# Of a log line; whose values are numbers, names of this code, or keyed hashes.
+# The exception fields that are kept, because they hold only numbers and names from the source code.
 _WORDS = ("exc_type", "exc_notes", "filename", "lineno", "name", "is_cause", "syntax_error")
-# Of an audit line: who called is told by a stand-in.
+# The audit log fields that identify a caller and are replaced with pseudonyms.
 _CALLERS = ("caller", "peer")
 KEY_BYTES = 32
 
 
 class Redactor:
-    """names: what hosts are called in the bundle, by what they are called in logs."""
+    """Redacts text, JSON values and logs. `names` maps each host name to its replacement."""
 
     def __init__(self, names: dict[str, str], key: bytes = b"") -> None:
         self._names = {host: name for host, name in names.items() if host}
         self._key = key or secrets.token_bytes(KEY_BYTES)
 
     def text(self, text: str) -> str:
-        """The same without addresses."""
+        """Return the text with all host, email and IP addresses replaced by pseudonyms."""
         for host in sorted(self._names, key=len, reverse=True):
             text = text.replace(host, self._names[host])
         text = _MAIL_ADDRESS.sub(lambda found: self._stand_in("address", found[0]), text)
@@ -45,7 +46,7 @@ class Redactor:
         return _IPV4.sub(lambda found: self._stand_in("ip", found[0]), text)
 
     def value(self, value: Any) -> Any:
-        """Of a JSON document, whatever it is; exceptions lose their words."""
+        """Redact any JSON value recursively, and remove the messages of exceptions."""
         match value:
             case str():
                 return self.text(value)
@@ -60,7 +61,11 @@ class Redactor:
                 return value
 
     def lines(self, lines: Iterable[str]) -> Iterator[str]:
-        """Of a log. What is no JSON object, such as a traceback of a crash, is only counted."""
+        """Redact the lines of a log.
+
+        Lines that are not JSON objects, such as the traceback of a crash, are omitted and only
+        counted.
+        """
         left_out = 0
         for line in lines:
             try:
@@ -72,10 +77,12 @@ class Redactor:
             else:
                 left_out += bool(line.strip())
         if left_out:
-            yield json.dumps({"left_out": left_out, "why": "lines that are no JSON object"})
+            yield json.dumps({"left_out": left_out, "why": "lines that are not JSON objects"})
 
     def audit(self, lines: Iterable[str]) -> Iterator[str]:
-        """Of an audit log: who called is a stand-in too, and why a call was refused is left out."""
+        """Redact the lines of an audit log, replacing callers and omitting the rejection
+        reasons.
+        """
         for line in self.lines(lines):
             entry = json.loads(line)
             entry.pop("reason", None)
@@ -86,7 +93,9 @@ class Redactor:
             yield json.dumps(entry)
 
     def _exceptions(self, entry: Any) -> Any:
-        """Kinds and places, without what they say: that may quote somebody."""
+        """Keep only the types and locations of exceptions, because their messages may quote user
+        data.
+        """
         if isinstance(entry, list):
             return [self._exceptions(each) for each in entry]
         if not isinstance(entry, dict):

@@ -1,9 +1,9 @@
-"""Gives an account another id. An id is for ever and says in which shard the account is: so all of
-it is copied, and the old account deleted.
+"""Renames an account by copying all its data to a new account and deleting the old one.
 
-The old one serves on meanwhile, and the copy follows what changes in it. It is deleted on the
-condition that nothing has changed since: no mail is lost, whenever it comes and wherever this
-breaks off.
+A copy is necessary because an account ID is immutable and determines the account's shard. The old
+account stays online, and its changes are applied to the copy. It is deleted only if it has not
+changed since the last catch-up, so no mail is lost, whenever it arrives and wherever the rename is
+interrupted.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from mailraft.wire import errors
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
 BATCH_MESSAGES_MAX, BATCH_MAX_BYTES = 50, 1024 * 1024
-# How often it looks for changes before it gives up on an account that never rests.
+# The maximum number of catch-up rounds for an account that keeps changing.
 FOLLOWS_MAX = 1_000
 UID_VALIDITY_LEAD_MAX = 1_000_000
 _MAILBOX, _MESSAGE = common_pb2.OBJECT_TYPE_MAILBOX, common_pb2.OBJECT_TYPE_MESSAGE
@@ -31,16 +31,18 @@ _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 
 
 class BusyAccountError(ClusterError):
-    """It changes faster than the copy can follow."""
+    """The account changes faster than the rename can copy the changes."""
 
     reason = "ACCOUNT_BUSY"
 
 
 class Renaming:
-    """One rename. Messages and mailboxes get new ids and UIDs, and expunged messages are dropped.
+    """One account rename.
 
-    operator: a client that may export passwords.
-    plan_aliases: returns the changes that make the aliases follow the account.
+    Messages and mailboxes get new IDs and UIDs, and expunged messages are dropped.
+
+    `operator` is a client that may export passwords. `plan_aliases` returns the changes that point
+    the aliases at the new account.
     """
 
     def __init__(
@@ -54,7 +56,7 @@ class Renaming:
     ) -> None:
         self._client, self._old, self._new, self._bar = client, old, new, bar
         self._operator, self._plan_aliases = operator, plan_aliases
-        self._mailboxes: dict[str, str] = {}  # old id to new id
+        self._mailboxes: dict[str, str] = {}  # Maps old mailbox IDs to new ones.
         self._messages: dict[str, str] = {}
         self._hashes: dict[str, str] = {}
         self._created = self._deleting = False
@@ -75,8 +77,9 @@ class Renaming:
         return text
 
     async def run(self) -> int:
-        """Return the number of messages. Raises AccountExistsError, BusyAccountError and
-        MailraftError.
+        """Rename the account and return the number of messages copied.
+
+        Raises AccountExistsError, BusyAccountError or another MailraftError.
         """
         account = await self._client.get_account(self._old, consistency=Consistency.LINEARIZABLE)
         self._client = self._client.for_incarnation(self._old, account.incarnation)
@@ -93,7 +96,8 @@ class Renaming:
         state = now.state
         await self._copy_mailboxes()
         for mailbox_id in list(self._mailboxes):
-            with contextlib.suppress(errors.MailboxNotFoundError):  # it is gone by now
+            # The mailbox was deleted in the meantime.
+            with contextlib.suppress(errors.MailboxNotFoundError):
                 await self._copy_all(mailbox_id)
         state = await self._follow(state)
         # The aliases move while both accounts exist, so that their mail never bounces.
@@ -119,12 +123,12 @@ class Renaming:
                 attributes=account.attributes,
                 undelete_window_ms=account.undelete_window_ms,
             )
-            # That has also restored forwarding addresses that name the old account.
+            # That update also restored forwarding addresses that name the old account.
             for change in self.alias_changes:
                 if change.holder.name == self._new:
                     await change.apply(self._client)
             return len(self._messages)
-        raise BusyAccountError(f"{self._old} changes all the time", "stop what writes to it")
+        raise BusyAccountError(f"{self._old} keeps changing", "stop the clients that write to it")
 
     async def _copy_passwords(self) -> None:
         """Make the passwords of the copy equal to those of the old account."""
@@ -154,13 +158,13 @@ class Renaming:
         horizon = inbox.uid_validity + UID_VALIDITY_LEAD_MAX
         highest = max((it.uid_validity for it in mailboxes if it.uid_validity < horizon), default=0)
         if highest >= inbox.uid_validity:
-            # The store numbers all later mailboxes from this value. It refuses the change below
+            # The store numbers all later mailboxes from this value. It rejects the change below
             # feature level 3, and once mail for the new name has arrived.
             with contextlib.suppress(errors.FeatureNotEnabledError, errors.MailboxNotEmptyError):
                 await self._client.update_mailbox(self._new, inbox.id, uid_validity=highest + 1)
 
     async def _copy_mailboxes(self) -> None:
-        """Make them what they are in the old account."""
+        """Create, update and delete mailboxes of the copy to match those of the old account."""
         there = await self._client.list_mailboxes(self._old, consistency=Consistency.LINEARIZABLE)
         await self._raise_uid_validity(there)
         for each in _parents_first(there):
@@ -198,7 +202,7 @@ class Renaming:
         async for each in self._client.iter_messages(
             self._old, mailbox_id, page_size=PAGE_SIZE_MAX
         ):
-            if each.id in self._messages:  # it is in another mailbox, too
+            if each.id in self._messages:  # It was already copied from another mailbox.
                 continue
             if len(batch) == BATCH_MESSAGES_MAX or size_bytes + each.size_bytes > BATCH_MAX_BYTES:
                 await self._copy(batch, mailbox_id)
@@ -208,13 +212,16 @@ class Renaming:
         await self._copy(batch, mailbox_id)
 
     async def _copy(self, messages: Sequence[message_pb2.Message], mailbox_id: str) -> None:
-        """New ones, to the copy of this mailbox, and then wherever else they are."""
+        """Append new messages to the copy of `mailbox_id`, and then add them to their other
+        mailboxes.
+        """
         if mailbox_id not in self._mailboxes:
             await self._copy_mailboxes()
-        if mailbox_id not in self._mailboxes:  # gone again: the next look tells
+        # The mailbox was deleted, which the next catch-up will handle.
+        if mailbox_id not in self._mailboxes:
             return
         raws = await asyncio.gather(*(self._raw(each) for each in messages))
-        # What is expunged by now, the next look tells.
+        # Skip the messages that were expunged in the meantime; the next catch-up will handle them.
         new = [(each, raw) for each, raw in zip(messages, raws, strict=True) if raw is not None]
         if not new:
             return
@@ -237,8 +244,9 @@ class Renaming:
             return None
 
     async def _place(self, message: message_pb2.Message) -> None:
-        """Put the copy where the message is. One that is in no mailbox any more comes with the next
-        look.
+        """Make the mailbox memberships of a copied message match those of the original.
+
+        If the original is no longer in any mailbox, the next catch-up expunges the copy.
         """
         if any(each.mailbox_id not in self._mailboxes for each in message.memberships):
             await self._copy_mailboxes()
@@ -259,14 +267,15 @@ class Renaming:
                 deleted=wanted,
             )
 
-    # ---- what changed meanwhile
+    # ---- catching up -----------------------------------------------------------------------------
 
     async def _follow(self, state: str) -> str:
-        """Do to the copy what was done to the account since then, and answer up to when."""
+        """Apply the old account's changes since `state` to the copy, and return the new state."""
         more = True
         while more:
             reply = await self._client.list_changes(self._old, state, page_size=PAGE_SIZE_MAX)
-            for each in sorted(reply.changes, key=lambda change: change.type):  # mailboxes first
+            # Mailboxes sort before messages.
+            for each in sorted(reply.changes, key=lambda change: change.type):
                 renamed = each.updated and not each.only_counts
                 if each.type == _MAILBOX and (each.created or each.destroyed or renamed):
                     await self._copy_mailboxes()
@@ -300,8 +309,8 @@ def _time(ms: int) -> dt.datetime:
 
 
 def _parents_first(mailboxes: Sequence[mailbox_pb2.Mailbox]) -> list[mailbox_pb2.Mailbox]:
-    """Of whole lists only."""
+    """Sort mailboxes so that parents precede their children. All ancestors must be in the list."""
     found = [each for each in mailboxes if not each.parent_id]
-    for above in found:  # grows meanwhile
+    for above in found:  # The list grows during the iteration.
         found += [each for each in mailboxes if each.parent_id == above.id]
     return found

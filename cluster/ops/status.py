@@ -1,4 +1,4 @@
-"""The status of a cluster at one moment: OK, DEGRADED or UNAVAILABLE; its nodes and shards."""
+"""A snapshot of a cluster's health (OK, DEGRADED or UNAVAILABLE), its nodes and its shards."""
 
 from __future__ import annotations
 
@@ -15,28 +15,34 @@ from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials
 
-# The meta group's leader answers at once. Without one, every node is asked instead.
+# The leader of the meta group normally responds at once. If it does not within this time, every
+# node is queried instead.
 OVERVIEW_DEADLINE_S = 4.0
 _REMOVED = cluster_pb2.NODE_STATE_REMOVED
 _WARNING, _CRITICAL = admin_pb2.ALARM_SEVERITY_WARNING, admin_pb2.ALARM_SEVERITY_CRITICAL
 
 
 class NoSuchThingError(ClusterError):
-    """A node or shard that was named is not there."""
+    """The specified node, shard or replica does not exist."""
 
     exit_code = ExitCode.NOT_FOUND
     reason = "NOT_FOUND"
 
 
-@dataclasses.dataclass(frozen=True)  # without slots: it remembers what is looked up often
+@dataclasses.dataclass(frozen=True)  # No slots, because cached_property needs a __dict__.
 class ClusterStatus:
-    """reply: of GetClusterStatus, or made of what the nodes answer one by one."""
+    """The status of a cluster.
+
+    `reply` comes from GetClusterStatus, or is assembled from the responses of the individual nodes.
+    """
 
     reply: admin_pb2.GetClusterStatusResponse
 
     @property
     def word(self) -> str:
-        """OK; DEGRADED: all is served, with less to spare; UNAVAILABLE: some is not."""
+        """The overall health: OK, DEGRADED (all mail is available, but an alarm is active) or
+        UNAVAILABLE (some mail is not available).
+        """
         if any(alarm.severity == _CRITICAL for alarm in self.reply.alarms):
             return "UNAVAILABLE"
         return "DEGRADED" if self.reply.alarms else "OK"
@@ -59,29 +65,29 @@ class ClusterStatus:
 
     @cached_property
     def nodes(self) -> list[cluster_pb2.NodeStatus]:
-        """Those that have not left."""
+        """The status of each node that has not been removed."""
         return [each for each in self.reply.nodes if each.node.state != _REMOVED]
 
     @cached_property
     def shards(self) -> list[cluster_pb2.ShardStatus]:
-        """Those of mail."""
+        """The status of each mail shard, excluding the meta group."""
         return [each for each in self.reply.shards if each.shard.id != META_GROUP]
 
     def name(self, node: int) -> str:
         return self._names.get(node, f"node {node}")
 
     def node(self, text: str) -> cluster_pb2.NodeStatus:
-        """By name or number. Raises NoSuchThingError."""
+        """Find a node by its name or number. Raises NoSuchThingError."""
         by_name = {each.node.name: each for each in self.nodes}
         by_number = {str(each.node.id): each for each in self.nodes}
         found = by_name.get(text) or by_number.get(text)
         if found is None:
             there = " ".join(by_name) or "none"
-            raise NoSuchThingError(f"there is no node {text!r}", f"there are {there}")
+            raise NoSuchThingError(f"no such node {text!r}", f"the nodes are {there}")
         return found
 
     def shard(self, number: int) -> cluster_pb2.ShardStatus:
-        """0: the meta group. Raises NoSuchThingError."""
+        """Find a shard by its number, where 0 is the meta group. Raises NoSuchThingError."""
         for each in self.reply.shards:
             if each.shard.id == number:
                 return each
@@ -93,7 +99,9 @@ class ClusterStatus:
 
 
 async def cluster_status(server: str, credentials: AnyCredentials) -> ClusterStatus:
-    """As the leader of the meta group sees it; without one, as the nodes answer one by one."""
+    """Fetch the cluster status from the leader of the meta group, or from each node if there is
+    none.
+    """
     async with Operator(server, credentials, deadline_s=OVERVIEW_DEADLINE_S) as operator:
         try:
             return ClusterStatus(await operator.status())
@@ -126,7 +134,7 @@ def _gathered(
             reply.alarms.add(
                 id=f"node-silent/{node.id}",
                 severity=_WARNING,
-                message=f"{node.name} does not answer",
+                message=f"{node.name} is unreachable",
                 node_id=node.id,
             )
     for shard in cluster_map.shards:

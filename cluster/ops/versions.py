@@ -1,4 +1,7 @@
-"""How far an upgrade is, and whether nodes can go back (docs/upgrade.md). Pure."""
+"""Pure functions that report the progress of an upgrade and whether a downgrade is possible.
+
+See docs/upgrade.md.
+"""
 
 from __future__ import annotations
 
@@ -13,28 +16,31 @@ _ALARMS = ("no-leader", "under-replicated", "replica-stopped", "replica-differs"
 
 
 def enabled(cluster: ClusterStatus) -> int:
-    """The feature level of the cluster; a version that tells none knows the first alone."""
+    """Return the cluster's feature level. A version that reports none supports only the first."""
     return cluster.reply.feature_level or feature_levels.FIRST
 
 
 def understood(node: cluster_pb2.NodeStatus) -> int | None:
-    """The level that a node's version knows; None: nobody tells."""
+    """Return the highest feature level that a node supports, or None if it is not reported."""
     return node.feature_level or None
 
 
 def versions(cluster: ClusterStatus) -> str:
-    """How many nodes run which: 0.3.0 on 2, 0.2.0 on 1."""
+    """Summarize how many nodes run each version, for example "0.3.0 on 2, 0.2.0 on 1"."""
     counts = Counter(each.node.version or "unknown" for each in cluster.nodes)
     return ", ".join(f"{version} on {count}" for version, count in counts.most_common())
 
 
 def next_step(cluster: ClusterStatus) -> str:
-    """What is to be done in an upgrade; empty: nothing."""
+    """Describe the next step of an upgrade, or return "" if nothing remains to be done."""
     now = enabled(cluster)
     levels = [understood(each) for each in cluster.nodes]
     highest = max((each for each in levels if each), default=None)
     if highest is None:
-        return "upgrade the other nodes: the leader of the meta group is too old to know levels"
+        return (
+            "upgrade the other nodes: the leader of the meta group is too old to support "
+            "feature levels"
+        )
     silent = [each.node.name for each in cluster.nodes if not each.reachable]
     behind = [
         each.node.name
@@ -42,25 +48,25 @@ def next_step(cluster: ClusterStatus) -> str:
         if each.reachable and (understood(each) or feature_levels.FIRST) < highest
     ]
     if behind:
-        return f"bring {_listed(behind)} to {feature_levels.version_of(highest)} or newer"
+        return f"upgrade {_listed(behind)} to {feature_levels.version_of(highest)} or newer"
     if len({each.node.version for each in cluster.nodes if each.reachable}) > 1:
-        return "bring all nodes to one version"
+        return "upgrade all nodes to the same version"
     if highest <= now:
         return ""
     if silent:
-        return f"{_listed(silent)} does not answer: start it, or remove it from the cluster"
+        return f"{_listed(silent)} is unreachable: start it, or remove it from the cluster"
     return f"mailraft upgrade finalize: enables feature level {highest}"
 
 
 def obstacles(cluster: ClusterStatus) -> Sequence[str]:
-    """Why no node can be brought back to the version before this one now; empty: each can."""
+    """Return the reasons why nodes cannot be downgraded to the previous version now, if any."""
     now = enabled(cluster)
     if now >= feature_levels.LEVEL:
         since = feature_levels.version_of(now)
-        return [f"feature level {now} is enabled, and no version before {since} understands it"]
-    silent = [f"{each.node.name} is silent" for each in cluster.nodes if not each.reachable]
+        return [f"feature level {now} is enabled, and no version before {since} supports it"]
+    silent = [f"{each.node.name} is unreachable" for each in cluster.nodes if not each.reachable]
     wrong = [each.message for each in cluster.reply.alarms if each.id.partition("/")[0] in _ALARMS]
-    # One node after the other is away: each shard needs all its replicas before.
+    # A downgrade stops one node at a time, so every shard must have all its replicas first.
     return [*silent, *wrong]
 
 

@@ -1,6 +1,7 @@
-"""Settings of a node and of a router: one TOML file, and over it the environment (MAILRAFT_*).
+"""The settings of nodes, routers and gateways: a TOML file, overridden by MAILRAFT_* variables.
 
-A bad setting ends the process before it has touched anything, with one line that names it.
+An invalid setting stops the process before it changes anything, with a one-line error that names
+the setting.
 """
 
 from __future__ import annotations
@@ -52,64 +53,89 @@ Room = Literal["node", "router", "client", "gateway", "cluster", "wire"]
 
 
 class ProcessSettings(BaseSettings):
-    """What every long-running process needs."""
+    """The settings that nodes, routers and gateways have in common."""
 
     model_config = SettingsConfigDict(
         env_prefix=ENV_PREFIX,
         extra="forbid",
         frozen=True,
-        # What is below a field becomes its line in docs/configuration.md.
+        # The docstring of each field becomes its description in docs/configuration.md.
         use_attribute_docstrings=True,
     )
 
     certs_folder: Path | None = None
-    """ca.pem and this process' certificate and key. Needed unless `insecure`."""
+    """Directory that contains ca.pem and the certificate and key of this process.
+
+    Required unless `insecure` is set.
+    """
     certificate: str = Field(default="", pattern=r"^[a-z0-9-]{0,63}$")
-    """The certificate's name in `certs_folder`; empty: node-NUMBER, router, or gateway. A gateway
-    uses client if the folder has no certificate of the gateway role."""
+    """Name of this process's certificate in `certs_folder`.
+
+    If empty, the name is node-NUMBER, router or gateway. A gateway falls back to client if the
+    directory has no certificate with the gateway role.
+    """
     insecure: bool = False
-    """Plain text, without any proof of who calls. Only on loopback."""
+    """Disable TLS and client authentication. Allowed only on loopback addresses."""
     metrics_address: Address | None = None
-    """HOST:PORT of /metrics, /livez and /readyz; none: not served. Plain HTTP on loopback, HTTPS
-    elsewhere, with this process' certificate, to whoever shows one of the same authority."""
+    """HOST:PORT on which to serve /metrics, /livez and /readyz; disabled if unset.
+
+    Loopback addresses use plain HTTP. Other addresses use HTTPS with this process's certificate,
+    and require a client certificate from the same authority.
+    """
     log_level: LogLevel = LogLevel.INFO
-    """The least that is logged, to standard error."""
+    """Minimum severity of the messages that are logged to standard error."""
     log_levels: dict[Room, LogLevel] = Field(default_factory=dict)
-    """The least that is logged by a room (node, router, client, gateway, cluster, wire), where it
-    is not `log_level`."""
+    """Log level per component (node, router, client, gateway, cluster, wire), overriding
+    `log_level`.
+    """
     log_format: LogFormat = "auto"
-    """auto: readable lines on a terminal, JSON elsewhere."""
+    """Log format. auto selects readable lines on a terminal and JSON elsewhere."""
     log_key_file: Path | None = None
-    """Keys the hash that stands for an account in log lines (`mailraft account log-name`): any 16
-    bytes or more, the same for all processes; none: a new key at each start."""
+    """File with the key that is used to hash account names in logs (see `mailraft account
+    log-name`). Use at least 16 arbitrary bytes, and the same key for all processes. If unset, a new
+    key is generated at each start.
+    """
     audit_file: Path | None = None
-    """Every refusal, every call by which an operator acts or reads mail, every change of a
-    password or alias, every account deletion, and every login at a gateway is appended here
-    (`mailraft audit tail`); none: a node takes audit.jsonl in its `data_dir`, the others their
-    log."""
+    """File to which the audit log is appended (see `mailraft audit tail`).
+
+    It records rejected requests, operator actions, operator access to mail, password and alias
+    changes, account deletions and gateway logins. If unset, a node uses audit.jsonl in its
+    `data_dir`, and other processes use their regular log.
+    """
     trace_address: Address | None = None
-    """HOST:PORT, on loopback, of a collector that takes OpenTelemetry's OTLP over gRPC in plain
-    text; none: nothing is traced. Needs the extra mailraft[tracing]."""
+    """Loopback HOST:PORT of an OpenTelemetry collector that accepts OTLP over gRPC without TLS.
+
+    Tracing is disabled if unset. Requires the extra mailraft[tracing].
+    """
     trace_share: float = Field(default=0.01, ge=0, le=1)
-    """The share of calls that begin a trace here. A call that brings its own is not asked again."""
+    """Fraction of calls for which this process starts a trace.
+
+    A call that arrives with a trace context follows the caller's sampling decision.
+    """
     connections_max: int = Field(default=4_096, ge=16)
-    """Connections that callers may have open; the next is closed. Stay below the limit of open
-    files."""
+    """Maximum number of incoming connections; further connections are closed.
+
+    Keep this below the open file limit.
+    """
     stop_grace_s: float = Field(default=5.0, ge=0, le=300)
-    """How long calls that run may go on once the process is told to stop, in seconds."""
+    """Seconds that running calls may continue after the process receives a stop signal."""
 
     @model_validator(mode="after")
     def _tls_unless_insecure(self) -> Self:
         if self.insecure and self.metrics_address and not is_loopback(self.metrics_address):
-            raise ValueError("metrics_address: must be on loopback while insecure")
+            raise ValueError("metrics_address: must be a loopback address if insecure is set")
         if not self.insecure and self.certs_folder is None:
-            raise ValueError("certs_folder: needed unless insecure (make one: mailraft certs init)")
+            raise ValueError(
+                "certs_folder: required unless insecure is set (create one: mailraft certs init)"
+            )
         return self
 
     @model_validator(mode="after")
     def _traces_stay_on_this_host(self) -> Self:
         if self.trace_address is not None and not is_loopback(self.trace_address):
-            raise ValueError("trace_address: must be on loopback (run a collector on this host)")
+            raise ValueError(
+                "trace_address: must be a loopback address (run a collector on this host)"
+            )
         return self
 
     @classmethod
@@ -126,138 +152,202 @@ class ProcessSettings(BaseSettings):
 
 
 class ServerSettings(ProcessSettings):
-    """What nodes and routers need: they serve the API."""
+    """The settings of the processes that serve the gRPC API: nodes and routers."""
 
     listen_address: Address
-    """HOST:PORT of the one gRPC port."""
+    """HOST:PORT on which to serve gRPC."""
     map_file: Path
-    """What the cluster began with, from `mailraft config map`; the same file for every process."""
+    """The initial cluster map, written by `mailraft config map`.
+
+    All processes use the same file.
+    """
     slow_call_ms: int = Field(default=1_000, ge=0)
-    """Calls that take longer are logged with the reason (`mailraft slow-log`), in ms; 0: none."""
+    """Calls that take longer than this many milliseconds are logged with the reason (see `mailraft
+    slow-log`). 0 disables the slow log.
+    """
     caller_calls_per_s: int = Field(default=20_000, ge=1)
-    """Calls, and items of batches, that one certificate may make of this process in a second; those
-    beyond are told when to come back (RATE_LIMITED). Twice as many pass at once. Nodes and routers
-    have no limits: what they carry was counted where it came in."""
+    """Maximum number of calls and batch items per second from one client certificate, with bursts
+    of twice as many. Further calls fail with RATE_LIMITED and a retry delay. Nodes and routers are
+    exempt, because their calls were counted where they entered the cluster.
+    """
     caller_recipients_per_s: int = Field(default=100_000, ge=1)
-    """Recipients of deliveries, in the same way."""
+    """Maximum number of delivery recipients per second from one client certificate, enforced like
+    `caller_calls_per_s`.
+    """
     caller_bytes_per_s: int = Field(default=256 * MIB, ge=64 * 1024)
-    """Bytes of requests, in the same way; uploads wait instead."""
+    """Maximum number of request bytes per second from one client certificate, enforced like
+    `caller_calls_per_s`. Uploads are slowed down instead of rejected.
+    """
     caller_calls_max: int = Field(default=3_072, ge=1)
-    """Calls that one certificate may have open at once; the next is OVERLOADED, with a delay."""
+    """Maximum number of concurrent calls from one client certificate.
+
+    Further calls fail with OVERLOADED and a retry delay.
+    """
     caller_streams_max: int = Field(default=3_072, ge=1)
-    """The same of streams."""
+    """Maximum number of concurrent streams from one client certificate.
+
+    Further streams fail with OVERLOADED and a retry delay.
+    """
 
     @model_validator(mode="after")
     def _others_need_tls(self) -> Self:
         if self.insecure and not is_loopback(self.listen_address):
-            raise ValueError("insecure: only allowed while listen_address is on loopback")
+            raise ValueError("insecure: allowed only if listen_address is a loopback address")
         return self
 
 
 class NodeSettings(ServerSettings):
-    """One storage node."""
+    """The settings of a storage node."""
 
     node: int = Field(ge=1, lt=2**32)
     """This node's number in the cluster map."""
     data_dir: Path
-    """Everything that this node stores."""
+    """Directory in which this node stores all its data."""
     reach: dict[int, Address] = Field(default_factory=dict)
-    """HOST:PORT by node number, of nodes that this one gets to by another address than callers."""
+    """Overrides the addresses at which this node connects to other nodes, as HOST:PORT by node
+    number. Use it if nodes reach each other at different addresses than clients do.
+    """
     block_cache_bytes: int = Field(default=256 * MIB, ge=MIB)
-    """Memory for what was read from disk lately."""
+    """Size of the RocksDB block cache, which holds recently read data, in bytes."""
     memtable_bytes: int = Field(default=64 * MIB, ge=4 * MIB)
-    """Memory for what was written lately, of all shards together; then it is flushed to tables."""
+    """Memory for recently written data of all shards together, in bytes.
+
+    When it is full, the data is flushed to table files.
+    """
     disk_reserve_bytes: int = Field(default=2 * 1024 * MIB, ge=0)
-    """With less free on the disk of `data_dir` this node takes no new mail as a leader, hands
-    leadership over, and still takes deletes; of a small disk `disk_reserve_ratio` is less. 0: no
-    reserve."""
+    """Free space to keep on the disk of `data_dir`, in bytes.
+
+    With less free space, the node rejects new mail for the shards that it leads and transfers their
+    leadership, but still accepts deletions. The smaller of this value and `disk_reserve_ratio`
+    applies. 0 disables the reserve.
+    """
     disk_reserve_ratio: float = Field(default=0.1, ge=0, le=0.5)
-    """The same as a share of the disk: the smaller of both counts."""
+    """Free space to keep, as a fraction of the disk size.
+
+    The smaller of this value and `disk_reserve_bytes` applies.
+    """
     scrub_bytes_per_s: int = Field(default=8 * MIB, ge=0)
-    """How fast this node reads all that it stores once a day, looking for damage. 0: only when told
-    to (`mailraft check repair`)."""
+    """Read rate of the daily scrub, which checks all stored data for damage, in bytes per second.
+
+    With 0, the node scrubs only on request (`mailraft check repair`).
+    """
     native_core: bool = True
-    """Use the native core, if a compiler built it at installation. Without it a node stores the
-    same bytes, more slowly."""
+    """Use the native core, if a C++ compiler was present during installation.
+
+    Without it, a node stores identical data but is slower.
+    """
 
 
 class RouterSettings(ServerSettings):
-    """One router."""
+    """The settings of a router."""
 
     drain_s: float = Field(default=1.0, ge=0, le=60)
-    """How long new calls are still taken once health watchers are told of the stop, in seconds."""
+    """Seconds for which the router still accepts new calls after it has reported its shutdown to
+    health checkers.
+    """
     zone: str = ""
-    """Where it runs, by the nodes' names of zones: reads that any replica may serve go to one in
-    this zone, unless it is busy. Empty: wherever they are served soonest."""
+    """The zone in which the router runs, named as in the cluster map.
+
+    Reads that any replica may serve go to a replica in this zone unless it is busy. If empty, they
+    go to the replica that is expected to respond first.
+    """
     calls_max: int = Field(default=4_096, ge=1)
-    """Calls that are open at once, streams apart; the next is OVERLOADED, with a delay."""
+    """Maximum number of concurrent calls, excluding streams.
+
+    Further calls fail with OVERLOADED and a retry delay.
+    """
 
 
 class GatewaySettings(ProcessSettings):
-    """One gateway: doors for mail programs and mail servers."""
+    """The settings of a gateway, which serves IMAP to mail clients and LMTP to mail servers."""
 
     server: str = Field(min_length=1)
-    """HOST:PORT of a router or a node; several, to fall back on, with commas between them."""
+    """HOST:PORT of a router or node.
+
+    Separate several addresses with commas to provide fallbacks.
+    """
     name: str = Field(default_factory=socket.getfqdn)
-    """Of this host, as greetings tell it."""
+    """The host name that the gateway announces in protocol greetings."""
     domains: list[Domain] = Field(default_factory=list)
-    """Whose addresses may do without theirs: with example.org, mail for alice@example.org goes to
-    the account alice if there is none of the whole address. None: of any domain."""
+    """Domains in which `user@domain` maps to the account `user`.
+
+    With example.org, mail for alice@example.org goes to the account alice, unless an account is
+    named after the full address. If empty, this applies to every domain.
+    """
     lmtp_address: Door = ""
-    """Where mail servers deliver (LMTP): HOST:PORT, or the path of a socket; empty: nowhere. It is
-    plain text, and whoever connects may deliver."""
+    """HOST:PORT or Unix socket path on which to accept LMTP deliveries; disabled if empty.
+
+    There is no TLS or authentication, so anyone who can connect can deliver mail.
+    """
     imap_address: Door = ""
-    """Where mail programs read mail (IMAP), with STARTTLS. `[::]:143` is every address, of IPv4
-    too."""
+    """HOST:PORT or Unix socket path on which to serve IMAP with STARTTLS; disabled if empty.
+
+    `[::]:143` listens on all IPv6 and IPv4 addresses.
+    """
     imaps_address: Door = ""
-    """The same with TLS from the first byte."""
+    """HOST:PORT or Unix socket path on which to serve IMAP with implicit TLS; disabled if empty."""
     imap_cache_bytes: int = Field(default=128 * MIB, ge=0)
-    """Memory for flags, envelopes and the like of mailboxes that were read lately. One mailbox may
-    take half of it."""
+    """Size of the cache for flags, envelopes and other metadata of recently read mailboxes, in
+    bytes. One mailbox may use up to half of it.
+    """
     tls_certificate: Path | None = None
-    """What mail programs see: the certificate of this host, with those above it. It is read again
-    when it was replaced."""
+    """File with the certificate chain that is presented to mail clients.
+
+    It is reloaded when the file changes.
+    """
     tls_key: Path | None = None
-    """Its key."""
+    """File with the private key for `tls_certificate`."""
     postfix_maps_address: Door = ""
-    """Where Postfix looks up addresses (`socketmap`), in the same way."""
+    """HOST:PORT or Unix socket path on which to answer Postfix address lookups (`socketmap`);
+    disabled if empty.
+    """
     postfix_sasl_address: Door = ""
-    """Where Postfix has passwords checked (`smtpd_sasl_type = dovecot`), in the same way."""
+    """HOST:PORT or Unix socket path on which to authenticate users for Postfix (`smtpd_sasl_type =
+    dovecot`); disabled if empty.
+    """
     mails_max: int = Field(default=32, ge=1)
     """Maximum number of incoming messages (LMTP and APPEND) that are written to the store at the
     same time. Others wait in memory (128 MiB in total) or in temporary files in TMPDIR."""
     imap_connections_max: int = Field(default=10_000, ge=1, le=10_000)
-    """Connections of mail programs; the next is told so and closed. For more, run more gateways.
-    `connections_max` counts those of mail servers."""
+    """Maximum number of IMAP connections; further ones receive an error and are closed.
+
+    To serve more, run more gateways. Connections from mail servers are limited by
+    `connections_max`.
+    """
     imap_connections_per_user_max: int = Field(default=200, ge=0)
-    """IMAP connections that one account may have to this gateway; 0 means no limit."""
+    """Maximum number of IMAP connections per account to this gateway; 0 means no limit."""
     imap_connections_per_address_max: int = Field(default=5_000, ge=0)
-    """IMAP connections that one client address may have to this gateway; 0 means no limit. All
-    users of a webmail server share its address."""
+    """Maximum number of IMAP connections per client IP address to this gateway; 0 means no limit.
+
+    All users of a webmail server share its address.
+    """
     default_mailboxes: bool = True
     """Create and subscribe Sent, Drafts, Trash, Junk and Archive at an account's first IMAP
     login."""
 
     @model_validator(mode="after")
     def _lookups_need_domains(self) -> Self:
-        # Postfix asks about mail that goes out too: info@ of any domain would be the alias info.
+        # Postfix also looks up the recipients of outgoing mail. Without a list of domains, info@ at
+        # any domain would match the local alias info.
         if self.postfix_maps_address and not self.domains:
-            raise ValueError("domains: needed for postfix_maps_address")
+            raise ValueError("domains: required if postfix_maps_address is set")
         return self
 
     @model_validator(mode="after")
     def _passwords_need_tls(self) -> Self:
         if self.tls_certificate is None and self.imaps_address:
-            raise ValueError("tls_certificate: needed for imaps_address")
+            raise ValueError("tls_certificate: required if imaps_address is set")
         if self.tls_certificate is None and not self.plain_login:
-            raise ValueError("tls_certificate: needed unless imap_address is on loopback")
+            raise ValueError("tls_certificate: required unless imap_address is a loopback address")
         if (self.tls_certificate is None) != (self.tls_key is None):
-            raise ValueError("tls_key: goes together with tls_certificate")
+            raise ValueError("tls_key: must be set together with tls_certificate")
         return self
 
     @property
     def plain_login(self) -> bool:
-        """Whether passwords may come without TLS: from this host alone."""
+        """Whether IMAP logins without TLS are allowed, which requires a listener that is local to
+        this host.
+        """
         address = self.imap_address
         return not address or address.startswith("/") or is_loopback(address)
 
@@ -268,7 +358,10 @@ Origin = Literal["default", "file", "environment"]
 
 @dataclass(frozen=True, slots=True)
 class Effective:
-    """A setting as a process has it. No setting holds a secret: keys and certificates are files."""
+    """The effective value of one setting and its source.
+
+    No setting holds a secret, because keys and certificates are referenced by file name.
+    """
 
     name: str
     value: str | int | float | bool | None
@@ -276,9 +369,10 @@ class Effective:
 
 
 def load(kind: type[S], path: Path | None) -> S:
-    """Settings from a TOML file (None: from the environment alone).
+    """Load settings from a TOML file and the environment, or only the environment if `path` is
+    None.
 
-    Relative paths in the file are relative to it. Raises SettingsError.
+    Relative paths in the file are resolved against the file's directory. Raises SettingsError.
     """
     try:
         return kind(**_read(path))  # type: ignore[arg-type]  # pydantic checks them
@@ -287,8 +381,10 @@ def load(kind: type[S], path: Path | None) -> S:
 
 
 def kind_of(path: Path | None) -> type[NodeSettings | RouterSettings | GatewaySettings]:
-    """Whose settings these are: a node's have a number or a folder, a gateway's have doors. Raises
-    SettingsError.
+    """Infer from a configuration file and the environment which settings class they are for.
+
+    A node has `node` or `data_dir`, a gateway has a mail protocol listener, and anything else is a
+    router. Raises SettingsError if the file cannot be read.
     """
     names = _read(path).keys() | environment()
     if {"node", "data_dir"} & names:
@@ -299,7 +395,7 @@ def kind_of(path: Path | None) -> type[NodeSettings | RouterSettings | GatewaySe
 
 
 def effective(loaded: ProcessSettings, path: Path | None) -> list[Effective]:
-    """Every setting that `load` made of the same file, and where it came from."""
+    """Return the value and source of every setting that `load` produced from the file at `path`."""
     values = loaded.model_dump(mode="json")
     in_file, in_environment = _read(path).keys(), environment()
     origins: dict[str, Origin] = {
@@ -311,7 +407,7 @@ def effective(loaded: ProcessSettings, path: Path | None) -> list[Effective]:
 
 
 def environment() -> set[str]:
-    """Names of settings that the environment may override, as pydantic-settings finds them."""
+    """Return the lower-case names of all MAILRAFT_* environment variables, without the prefix."""
     names = {name.lower() for name in os.environ}
     prefix = ENV_PREFIX.lower()
     return {name.removeprefix(prefix) for name in names if name.startswith(prefix)}
@@ -331,7 +427,7 @@ def _read(path: Path | None) -> Mapping[str, object]:
     except OSError as error:
         raise SettingsError(f"cannot read {path}: {error.strerror}") from error
     except tomllib.TOMLDecodeError as error:
-        raise SettingsError(f"{path} is not TOML: {error}") from error
+        raise SettingsError(f"{path} is not valid TOML: {error}") from error
     except ValueError as error:
         raise SettingsError(f"{path} {error}") from error
     for name in _PATHS:
@@ -341,7 +437,7 @@ def _read(path: Path | None) -> Mapping[str, object]:
 
 
 def dump(path: Path, values: dict[str, str | int | float | bool | Path]) -> None:
-    """Write a flat TOML file that `load` reads."""
+    """Write settings as a flat TOML file that `load` can read."""
     lines = [f"{name} = {_toml(value)}" for name, value in values.items()]
     path.write_text("\n".join([*lines, ""]), "utf-8")
 
@@ -359,19 +455,19 @@ def _toml(value: str | int | float | bool | Path) -> str:
 
 
 def _one_line(error: ValidationError, path: Path | None, kind: type[ProcessSettings]) -> str:
-    # A misspelt name first: that the right one is missing only follows from it.
+    # Report a misspelled name first, because it also explains why the correct one is missing.
     found = error.errors(include_url=False)
     first, *others = sorted(found, key=lambda each: each["type"] != "extra_forbidden")
     name = ".".join(str(part) for part in first["loc"])
     what = first["msg"].removeprefix("Value error, ")
-    if not name:  # a rule over several fields names its field by itself
+    if not name:  # A validator of several fields names the field in its message.
         name, _, what = what.partition(": ")
     match first["type"]:
         case "missing":
             what = f"is not set (in the file, or as {ENV_PREFIX}{name.upper()})"
         case "extra_forbidden":
             near = difflib.get_close_matches(name, kind.model_fields, 1)
-            what = "there is no such setting" + "".join(f": did you mean {each}?" for each in near)
+            what = "unknown setting" + "".join(f": did you mean {each}?" for each in near)
         case "value_error":
             pass
         case _:

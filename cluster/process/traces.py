@@ -1,4 +1,4 @@
-"""Where the traces of a process go: OTLP over gRPC, in the background. Needs mailraft[tracing]."""
+"""Exports a process's traces in the background, as OTLP over gRPC. Requires mailraft[tracing]."""
 
 from __future__ import annotations
 
@@ -8,14 +8,18 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.sdk.trace.sampling import ParentBased, TraceIdRatioBased
 
-# Spans that wait for the collector; past it they are dropped, and calls never wait.
+# If more spans than this are queued for the collector, they are dropped so that calls never block.
 QUEUE_SPANS_MAX = 4_096
-# A collector that does not answer holds up the end of the process no longer than about this.
+# An unresponsive collector delays shutdown by about this long at most.
 EXPORT_TIMEOUT_S = 2
 
 
 def provider(address: str, share: float, service: str) -> TracerProvider:
-    """share: of the traces that begin here. One that a caller began is its caller's decision."""
+    """Create a tracer provider that exports spans to the collector at `address`.
+
+    `share` is the sampling rate for traces that start in this process. A trace that a caller
+    started follows the caller's sampling decision.
+    """
     made = TracerProvider(
         sampler=ParentBased(TraceIdRatioBased(share)),
         resource=Resource.create({"service.name": service}),

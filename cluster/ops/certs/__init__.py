@@ -1,4 +1,4 @@
-"""The private authority of a cluster, and its certificates."""
+"""Manages the private certificate authority of a cluster and the certificates that it issues."""
 
 from mailraft.cluster.ops.certs.authority import (
     CertificateInfo,

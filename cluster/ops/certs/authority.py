@@ -1,9 +1,10 @@
-"""A private authority and the certificates of a cluster: EC P-256, one file pair a name.
+"""Creates a cluster's private certificate authority (CA) and certificates, with EC P-256 keys.
 
-    CERTS/ca.pem, ca.key       the authority (keep ca.key off the hosts that do not need it)
-    CERTS/NAME.pem, NAME.key   one identity; OU is its role, which is what servers go by
+    CERTS/ca.pem, ca.key       the CA (keep ca.key off the hosts that do not need it)
+    CERTS/NAME.pem, NAME.key   one identity; servers authorize by the role in its OU
 
-Making is idempotent: what is there, matches its key and is not about to expire is kept.
+Creation is idempotent: a certificate is kept if it exists, matches its key and is not about to
+expire.
 """
 
 from __future__ import annotations
@@ -30,18 +31,18 @@ from mailraft.wire.server.access import Role, role_of
 from mailraft.wire.server.accounts import PATTERNS_MAX, of_uris, uri_of
 
 CA_NAME = "ca"
-_NEXT = "ca-next"  # an authority that is trusted and signs nothing yet
-_ASIDE = ".old"  # a certificate whose successor is being written
-# A file name, and what a router puts into the metadata of a call.
+_NEXT = "ca-next"  # A new CA that is already trusted but has not signed anything yet.
+_ASIDE = ".old"  # The suffix of a certificate while its replacement is being written.
+# A name must be valid both as a file name and in the call metadata that a router forwards.
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 CA_DAYS = 3_650
 CERTIFICATE_DAYS = 397
-# Certificates closer to their end than this are made again.
+# Certificates that expire in fewer days than this are reissued.
 RENEW_DAYS = 30
-# Clocks of hosts differ a little.
+# Allows for clock skew between hosts.
 BACKDATE = dt.timedelta(hours=1)
 
-# File name and role of those that a cluster needs besides its nodes'.
+# The name and role of each certificate that a cluster needs in addition to those of its nodes.
 _OTHERS = {
     "router": Role.ROUTER,
     "client": Role.SERVICE,
@@ -49,18 +50,19 @@ _OTHERS = {
     "auditor": Role.AUDITOR,
     "gateway": Role.GATEWAY,
 }
-# What every certificate is valid for, so that a cluster on one machine needs no settings.
+# Every certificate is valid for these hosts, so that a single-machine cluster needs no
+# configuration.
 DEFAULT_HOSTS = ("localhost", "127.0.0.1", "::1", "mailraft")
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateInfo:
-    """One certificate as it is on disk."""
+    """A summary of one certificate file."""
 
     name: str
     role: str
     hosts: tuple[str, ...]
-    accounts: tuple[str, ...]  # patterns that it is limited to; none: all accounts
+    accounts: tuple[str, ...]  # The account patterns that it is restricted to; empty means all.
     not_after: dt.datetime
     sha256: str
 
@@ -75,25 +77,26 @@ class _Identity:
 
 
 def names_of(nodes: Iterable[int]) -> list[tuple[str, Role]]:
-    """What a cluster of these nodes needs: one for each node, and one for each other role."""
+    """Return the (name, role) of every certificate that a cluster with these node numbers needs."""
     return [*((f"node-{node}", Role.NODE) for node in nodes), *_OTHERS.items()]
 
 
 def ensure(
     folder: Path, names: Iterable[tuple[str, Role]], *, hosts: Sequence[str] = ()
 ) -> list[str]:
-    """Make the authority and these certificates unless they are there; returns what was made.
+    """Create the CA and any missing or unusable certificates, and return the names of those
+    created.
 
-    One that is made again keeps its hosts, and the accounts that it is limited to.
+    A reissued certificate keeps its hosts and its account restrictions.
 
     Args:
-        folder: made if missing, readable by its owner only.
-        names: (file name, role) of each; see names_of().
-        hosts: more names and addresses that they are valid for.
+        folder: The certificate directory. It is created with mode 0700 if it is missing.
+        names: The (file name, role) of each certificate; see names_of().
+        hosts: Additional host names and addresses for which the certificates are valid.
 
     Raises:
-        CertificateError: the authority's files are damaged or do not belong together; or one that
-            is limited to accounts would get a role that is not.
+        CertificateError: The CA files are damaged or do not match, or a certificate that is
+            restricted to accounts would get a role that cannot be restricted.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     made: list[str] = []
@@ -101,8 +104,8 @@ def ensure(
     if authority is None:
         if (folder / f"{CA_NAME}.pem").exists():
             raise CertificateError(
-                f"{folder}/ca.pem is there, and its ca.key is not: no certificate can be made",
-                "put ca.key back, or use a folder of its own",
+                f"{folder}/ca.pem exists but ca.key does not, so no certificate can be issued",
+                "restore ca.key, or use another directory",
             )
         authority = _make_authority()
         _write(folder, CA_NAME, authority)
@@ -116,9 +119,9 @@ def ensure(
         kept_hosts, accounts = _kept(folder, name)
         if accounts and role is not Role.SERVICE:
             raise CertificateError(
-                f"{folder}/{name}.pem is limited to accounts, and {name} has to be of the role "
-                f"{role}, which is not",
-                "issue it under another name, and remove this one",
+                f"{folder}/{name}.pem is restricted to accounts, but {name} must have the "
+                f"role {role}, which cannot be restricted",
+                "issue the restricted certificate under another name, and remove this one",
             )
         issue(folder, name, role, hosts=[*kept_hosts, *hosts], accounts=accounts)
         made.append(name)
@@ -132,8 +135,9 @@ def role_in(folder: Path, name: str) -> Role | None:
 
 
 def _kept(folder: Path, name: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Hosts and accounts of the certificate that is there, or was being replaced when somebody
-    stopped us.
+    """Return the hosts and account patterns of an existing certificate.
+
+    If a replacement of the certificate was interrupted, they are read from its backup file.
     """
     for path in (folder / f"{name}.pem", folder / f"{name}.pem{_ASIDE}"):
         if path.exists():
@@ -152,29 +156,38 @@ def issue(
     lasts: dt.timedelta | None = None,
     into: Path | None = None,
 ) -> Path:
-    """Make one certificate, also if there is one by that name; returns the folder that it is in.
+    """Issue a certificate, replacing any with the same name, and return its directory.
 
-    accounts: patterns that a service is limited to (mailraft.wire.server.accounts); none: all.
-    lasts: from now on; default: CERTIFICATE_DAYS. into: another folder than the authority's.
+    Args:
+        folder: The directory of the CA.
+        name: The certificate's common name and file name.
+        role: The role that determines which methods it may call.
+        hosts: Additional host names and addresses for which it is valid.
+        accounts: The account patterns that a service is restricted to (see
+            mailraft.wire.server.accounts); empty means all accounts.
+        lasts: The validity period from now; CERTIFICATE_DAYS by default.
+        into: The directory to write to; `folder` by default.
 
     Raises:
-        CertificateError: the authority is not there, or damaged; or the name is none to give, or
-            the accounts.
+        CertificateError: The CA is missing or damaged, or the name or a pattern is invalid.
     """
     if accounts and role is not Role.SERVICE:
         raise CertificateError(
-            f"a certificate of the role {role} is not limited to accounts", "leave --accounts out"
+            f"a certificate with the role {role} cannot be restricted to accounts",
+            "omit --accounts",
         )
     if len(accounts) > PATTERNS_MAX:
-        raise CertificateError(f"more than {PATTERNS_MAX} patterns", "join some of them")
+        raise CertificateError(
+            f"more than {PATTERNS_MAX} account patterns", "combine some of them with *"
+        )
     try:
         uris = [uri_of(pattern) for pattern in dict.fromkeys(accounts)]
     except ValueError as error:
         raise CertificateError(str(error), "for example: --accounts 'team-*'") from None
     if not _NAME.fullmatch(name) or name in (CA_NAME, _NEXT):
         raise CertificateError(
-            f"{name!r} cannot be the name of a certificate",
-            f"take letters, digits and ._@-, and neither {CA_NAME} nor {_NEXT}",
+            f"{name!r} is not a valid certificate name",
+            f"use letters, digits and ._@-; {CA_NAME} and {_NEXT} are reserved",
         )
     authority = _authority(folder)
     lasts = dt.timedelta(days=CERTIFICATE_DAYS) if lasts is None else lasts
@@ -188,11 +201,10 @@ def issue(
 
 
 def rotate(folder: Path, *, dry_run: bool = False) -> list[str]:
-    """Make every certificate in a folder again, with new keys, for the same roles, hosts and
-    accounts.
+    """Reissue every certificate in a directory with a new key, and return their names.
 
-    Raises:
-        CertificateError: the authority is not there, or a file is damaged.
+    Roles, hosts and account restrictions are kept. Raises CertificateError if the CA is missing or
+    a file is damaged.
     """
     _authority(folder)
     if not dry_run:
@@ -209,47 +221,52 @@ def rotate(folder: Path, *, dry_run: bool = False) -> list[str]:
 
 
 class Step(enum.StrEnum):
-    """How one authority follows another, while everybody stays connected."""
+    """The steps that replace the certificate authority without interrupting connections."""
 
-    TRUST = "trust"  # a new one is made, and trusted beside the old
-    SIGN = "sign"  # it signs every certificate; the old is still trusted
-    FORGET = "forget"  # the old is trusted no more
+    TRUST = "trust"  # Create a new CA and trust it alongside the old one.
+    SIGN = "sign"  # Reissue all certificates with the new CA; the old one is still trusted.
+    FORGET = "forget"  # Stop trusting the old CA.
 
 
 def roll(folder: Path, step: Step, *, dry_run: bool = False) -> list[str]:
-    """Take a step to a new authority; returns what was made, or would be.
+    """Perform one step of replacing the CA, and return the names of the certificates affected.
 
-    Every process must have the files of one step before the next is taken. A step that was cut
-    off (a crash, a full disk) is taken again, and goes on; at no moment is a certificate there that
-    ca.pem does not trust.
+    Every process must have the files of one step before the next step starts. A step that was
+    interrupted, for example by a crash or a full disk, resumes when it is run again. At no point is
+    there a certificate that ca.pem does not trust.
 
     Raises:
-        CertificateError: the step does not follow the one before, or a file is damaged.
+        CertificateError: The steps are out of order, or a file is damaged.
     """
     path = folder / f"{CA_NAME}.pem"
     following, trusted = _read(folder, _NEXT), _trusted(folder)
     known = following is not None and following.certificate in trusted
     if step is Step.SIGN:
         if following is None or not known:
-            raise CertificateError(f"no {_NEXT}.pem in {folder}", "begin: --authority trust")
+            raise CertificateError(f"no {_NEXT}.pem in {folder}", "start with --authority trust")
         return rotate(folder, dry_run=True) if dry_run else _sign_by(following, trusted, folder)
     old = _authority(folder)
     if step is Step.TRUST:
         if known:
-            raise CertificateError(f"{folder} has {_NEXT}.pem already", "go on: --authority sign")
+            raise CertificateError(
+                f"{folder} already has {_NEXT}.pem", "continue with --authority sign"
+            )
         if not dry_run:
             following = following or _make_authority()
             _write(folder, _NEXT, following)
             _replace(path, _pem(old.certificate) + _pem(following.certificate), 0o644)
         return [_NEXT]
     if following is not None:
-        raise CertificateError("the new authority signs nothing yet", "first: --authority sign")
+        raise CertificateError(
+            "the new authority has not signed the certificates yet", "run --authority sign first"
+        )
     if path.read_bytes() == _pem(old.certificate):
-        raise CertificateError(f"{path} trusts one authority only", "begin: --authority trust")
+        raise CertificateError(f"{path} trusts only one authority", "start with --authority trust")
     others = [each.name for each in inspect(folder)[1:] if not _signed(folder, each.name, old)]
     if others:
         raise CertificateError(
-            f"the old authority signed {', '.join(others)}", "first: mailraft certs rotate"
+            f"these certificates are still signed by the old authority: {', '.join(others)}",
+            "run mailraft certs rotate first",
         )
     if not dry_run:
         _replace(path, _pem(old.certificate), 0o644)
@@ -257,7 +274,10 @@ def roll(folder: Path, step: Step, *, dry_run: bool = False) -> list[str]:
 
 
 def _sign_by(following: _Identity, trusted: Sequence[x509.Certificate], folder: Path) -> list[str]:
-    """ca-next.pem is there until all is done: by that the step is known to be unfinished."""
+    """Make the new CA the signing CA and reissue all certificates.
+
+    ca-next.pem is removed last, so its presence shows that this step is unfinished.
+    """
     others = [each for each in trusted if each != following.certificate]
     pems = b"".join(map(_pem, [following.certificate, *others]))
     _replace(folder / f"{CA_NAME}.pem", pems, 0o644)
@@ -269,25 +289,25 @@ def _sign_by(following: _Identity, trusted: Sequence[x509.Certificate], folder: 
 
 
 def check(folder: Path, name: str) -> None:
-    """Raise CertificateError unless the authority and the identity `name` can be presented, and
-    no bit of them has changed since they were signed.
+    """Raise CertificateError unless the certificate `name`, its key and its chain are intact.
 
-    Whoever made them: gRPC says of files that it cannot use no more than that it cannot listen.
+    This check exists because gRPC reports unusable files only as a failure to listen.
     """
     certificate_path, key_path = folder / f"{name}.pem", folder / f"{name}.key"
     check_chain(folder / f"{CA_NAME}.pem", certificate_path)
     certificate, key = _load_certificate(certificate_path), _load_key(key_path)
     if key.public_key() != certificate.public_key():
         raise CertificateError(
-            f"{key_path} does not belong to {certificate_path}", "make both again, or put them back"
+            f"{key_path} does not match {certificate_path}",
+            "reissue the certificate, or restore both files",
         )
 
 
 def inspect(folder: Path) -> list[CertificateInfo]:
-    """Every certificate in a folder, the authority first. Raises CertificateError."""
+    """Describe every certificate in a directory, the CA first. Raises CertificateError."""
     found = sorted(folder.glob("*.pem"), key=lambda path: (path.stem != CA_NAME, path.stem))
     if not found:
-        raise CertificateError(f"no certificates in {folder}", "make some: mailraft certs init")
+        raise CertificateError(f"no certificates in {folder}", "create them: mailraft certs init")
     return [_info(path) for path in found]
 
 
@@ -324,7 +344,10 @@ def _uris(certificate: x509.Certificate) -> list[str]:
 def _usable(
     folder: Path, name: str, role: Role, hosts: Sequence[str], authority: _Identity
 ) -> bool:
-    """True if a certificate can stay as it is: ours, whole, for this role and these hosts."""
+    """Return whether an existing certificate can be kept.
+
+    It must be intact, signed by this CA, not about to expire, and valid for the role and the hosts.
+    """
     if _read(folder, name) is None or not _signed(folder, name, authority):
         return False
     info = _info(folder / f"{name}.pem")
@@ -346,7 +369,9 @@ def _trusted(folder: Path) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(path.read_bytes())
     except (OSError, ValueError) as error:
-        raise CertificateError(f"{path} holds no certificates: {error}", "put it back") from error
+        raise CertificateError(
+            f"{path} contains no certificates: {error}", "restore the file"
+        ) from error
 
 
 def _authority(folder: Path) -> _Identity:
@@ -355,28 +380,33 @@ def _authority(folder: Path) -> _Identity:
         key = _load_key(folder / f"{CA_NAME}.key")
         if key.public_key() != following.key.public_key():
             raise CertificateError(
-                f"the step to a new authority in {folder} was cut off",
-                "take it again: mailraft certs rotate --authority sign",
+                f"the replacement of the authority in {folder} was interrupted",
+                "run the step again: mailraft certs rotate --authority sign",
             )
     authority = _read(folder, CA_NAME)
     if authority is None:
-        raise CertificateError(f"no ca.pem and ca.key in {folder}", "put ca.key back")
+        raise CertificateError(f"no ca.pem and ca.key in {folder}", "restore ca.key")
     return authority
 
 
 def _read(folder: Path, name: str) -> _Identity | None:
-    """A certificate with its key; None if either file is missing or they are no pair."""
+    """Load a certificate and its key, or return None if either file is missing.
+
+    Raises CertificateError if a file is invalid or the two do not match.
+    """
     certificate_path, key_path = folder / f"{name}.pem", folder / f"{name}.key"
     if not certificate_path.exists() or not key_path.exists():
         return None
     certificate = _load_certificate(certificate_path)
     key = _load_key(key_path)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise CertificateError(f"{key_path} is no EC key", "remove it, or use another folder")
+        raise CertificateError(
+            f"{key_path} is not an EC key", "remove it, or use another directory"
+        )
     if key.public_key() != certificate.public_key():
         raise CertificateError(
-            f"{key_path} does not belong to {certificate_path}",
-            "remove both, or use another folder",
+            f"{key_path} does not match {certificate_path}",
+            "remove both, or use another directory",
         )
     return _Identity(certificate, key)
 
@@ -385,14 +415,14 @@ def _load_key(path: Path) -> PrivateKeyTypes:
     try:
         return serialization.load_pem_private_key(path.read_bytes(), password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise CertificateError(f"{path} is no private key: {error}", "remove it") from error
+        raise CertificateError(f"{path} is not a private key: {error}", "remove it") from error
 
 
 def _load_certificate(path: Path) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except ValueError as error:
-        raise CertificateError(f"{path} is no certificate: {error}", "remove it") from error
+        raise CertificateError(f"{path} is not a certificate: {error}", "remove it") from error
 
 
 def _name(common_name: str, role: Role | None) -> x509.Name:
@@ -452,7 +482,7 @@ def _make(
     lasts: dt.timedelta,
 ) -> _Identity:
     key = ec.generate_private_key(ec.SECP256R1())
-    # A node and a router are clients too, of other nodes.
+    # Nodes and routers are also clients of other nodes.
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if role.serves:
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
@@ -480,7 +510,10 @@ def _alternative(host: str) -> x509.GeneralName:
 
 
 def _write(folder: Path, name: str, identity: _Identity) -> None:
-    """The key before the certificate: whoever finds a certificate finds its key."""
+    """Write a certificate and its key.
+
+    The key is written first, so that a certificate never exists without its key.
+    """
     path, aside = folder / f"{name}.pem", folder / f"{name}.pem{_ASIDE}"
     if path.exists():
         path.replace(aside)
@@ -490,7 +523,7 @@ def _write(folder: Path, name: str, identity: _Identity) -> None:
 
 
 def _put_back(folder: Path) -> None:
-    """Certificates that were being replaced when somebody stopped us."""
+    """Restore the backup files of certificates whose replacement was interrupted."""
     for aside in folder.glob(f"*.pem{_ASIDE}"):
         path = aside.with_suffix("")
         if path.exists():

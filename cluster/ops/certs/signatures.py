@@ -1,4 +1,4 @@
-"""Whether certificates are those that their authority signed: a bit that changed shows there."""
+"""Verifies the signatures of a certificate chain, which detects damaged certificate files."""
 
 from __future__ import annotations
 
@@ -12,36 +12,38 @@ from mailraft.cluster.errors import CertificateError
 
 
 def check_chain(authority: Path, identity: Path) -> None:
-    """Every certificate of `identity` is signed by the next one in its file, the last one by one in
-    `authority`, and each authority that says that it signed itself did. Raises CertificateError.
+    """Verify the chain in the file `identity` against the CA certificates in the file `authority`.
+
+    Each certificate must be signed by a later one in its file or by a CA, and each self-signed CA
+    must have a valid signature. Raises CertificateError otherwise.
     """
     authorities, chain = _load(authority), _load(identity)
     for each in authorities:
         if _is_root(each) and not _signed(each, [each]):
-            raise CertificateError(f"{authority} is damaged: it did not sign itself", _HINT)
+            raise CertificateError(f"{authority} is damaged: its self-signature is invalid", _HINT)
     for at, each in enumerate(chain):
         if not _signed(each, [*chain[at + 1 :], *authorities]):
             raise CertificateError(
-                f"{identity} was not signed by {authority}: one of them is damaged, or of another "
-                "cluster",
+                f"{identity} was not signed by {authority}: one of them is damaged or "
+                "belongs to another cluster",
                 _HINT,
             )
 
 
-_HINT = "put back what mailraft certs init made, or make it again"
+_HINT = "restore the files that mailraft certs init created, or create them again"
 
 
 def _load(path: Path) -> Sequence[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(path.read_bytes())
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
-        raise CertificateError(f"{path} is no certificate: {error}", _HINT) from error
+        raise CertificateError(f"{path} is not a certificate: {error}", _HINT) from error
 
 
 def _is_root(certificate: x509.Certificate) -> bool:
     try:
         return certificate.issuer == certificate.subject
-    except ValueError:  # neither can be read: then it signed nothing either
+    except ValueError:  # The names are unreadable, so let the signature check report the damage.
         return True
 
 

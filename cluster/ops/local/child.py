@@ -1,7 +1,7 @@
-"""One process of a local cluster, seen from its parent, and the parent seen from it.
+"""Manages one child process of a local cluster, and ties the child's lifetime to its parent.
 
-A child's standard input is a pipe that its parent holds and never writes to. It ends when the
-parent does, in whatever way, and then the child stops too: nothing is left running.
+The child's standard input is a pipe that the parent holds open and never writes to. However the
+parent exits, the pipe closes and the child stops, so no process is left running.
 """
 
 from __future__ import annotations
@@ -20,18 +20,19 @@ from pathlib import Path
 from mailraft.cluster import private
 from mailraft.cluster.errors import NotReadyError
 
-# A log that has grown past this is set aside when its process starts.
+# A log that is larger than this is rotated when its process starts.
 LOG_MAX_BYTES = 16 * 1024 * 1024
 TAIL_LINES = 8
 TAIL_BYTES = 4_096
-# How long a child whose parent is gone may take to stop by itself.
+# How long a child may take to shut down after its parent has exited.
 ORPHAN_GRACE_S = 10.0
-# The environment of a child is the user's without our own settings: its file says everything.
+# Variables with this prefix are removed from a child's environment, so that only its configuration
+# file applies.
 ENV_PREFIX = "MAILRAFT_"
 
 
 class Child:
-    """A `mailraft` command that runs until it is told to stop. Its output goes to a log file."""
+    """A long-running `mailraft` subprocess whose output goes to a log file."""
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
         self.name, self.log_path = name, log_path
@@ -42,7 +43,7 @@ class Child:
 
     @property
     def pid(self) -> int:
-        """0 unless it was started."""
+        """The process ID, or 0 if the process was never started."""
         return self._process.pid if self._process is not None else 0
 
     @property
@@ -51,12 +52,12 @@ class Child:
 
     @property
     def exit_status(self) -> int | None:
-        """None while it runs; negative: the signal that ended it."""
+        """The exit status: None while the process runs, or the negated number of a fatal signal."""
         return self._process.poll() if self._process is not None else None
 
     def start(self) -> None:
-        """Start the process, or start it again. It is not ready when this returns."""
-        assert not self.running, f"{self.name} runs already"
+        """Start or restart the process, without waiting for it to become ready."""
+        assert not self.running, f"{self.name} is already running"
         self._release()
         if self.log_path.exists() and self.log_path.stat().st_size > LOG_MAX_BYTES:
             self.log_path.replace(self.log_path.with_name(self.log_path.name + ".1"))
@@ -70,29 +71,32 @@ class Child:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 env=environment,
-                # Ctrl-C reaches the parent alone, which then stops its children in order.
+                # Ctrl-C then reaches only the parent, which stops its children in order.
                 start_new_session=True,
             )
 
     def kill_soon(self) -> None:
-        """SIGKILL without waiting for the end; `kill` does that."""
+        """Send SIGKILL without waiting for the process to exit. Call `kill` later to reap it."""
         if self._process is not None:
             self._process.kill()
 
     def kill(self) -> None:
-        """SIGKILL, as a crash would end it; returns when it is gone. Only ever our own process."""
+        """Send SIGKILL to the child, simulating a crash, and wait for it to exit."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
             self._release()
 
     def terminate(self) -> None:
-        """Ask it to stop."""
+        """Send SIGTERM to the process if it is running."""
         if self._process is not None and self.running:
             self._process.terminate()
 
     async def stopped(self, deadline_s: float) -> bool:
-        """Wait until it has ended, at most deadline_s; then it is killed and False returned."""
+        """Wait for the process to exit.
+
+        If it has not after `deadline_s`, kill it and return False.
+        """
         if self._process is None:
             return True
         try:
@@ -104,15 +108,15 @@ class Child:
         return True
 
     def check_running(self) -> None:
-        """Raise NotReadyError with the end of its log if it has ended."""
+        """Raise NotReadyError with the last lines of the log if the process has exited."""
         if not self.running:
             raise NotReadyError(
                 f"{self.name} {describe_exit(self.exit_status)}: {self.log_tail()}",
-                f"its whole log is {self.log_path}",
+                f"the full log is {self.log_path}",
             )
 
     def log_tail(self) -> str:
-        """The last lines of the log."""
+        """Return the last lines of the process's log."""
         try:
             with self.log_path.open("rb") as log:
                 log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL_BYTES))
@@ -123,22 +127,24 @@ class Child:
 
     def _release(self) -> None:
         if self._process is not None and self._process.stdin is not None:
-            # The pipe to a process that is gone may be broken: that is what it tells.
+            # A broken pipe only means that the process has exited.
             with contextlib.suppress(BrokenPipeError):
                 self._process.stdin.close()
 
 
 def describe_exit(status: int | None) -> str:
-    """For a human."""
+    """Describe a process's exit status in words."""
     if status is None:
-        return "has not ended"
+        return "has not exited"
     if status < 0:
-        return f"was ended by {signal.Signals(-status).name}"
-    return f"ended with status {status}"
+        return f"was killed by {signal.Signals(-status).name}"
+    return f"exited with status {status}"
 
 
 def stop_with_parent() -> None:
-    """In a child: once its parent is gone, stop as on SIGTERM, and if that takes long, at once."""
+    """Make this process stop when its parent exits: by SIGTERM, or abruptly after a grace
+    period.
+    """
 
     def wait_for_end() -> None:
         while os.read(0, 1):

@@ -1,14 +1,14 @@
-"""A cluster on this machine: node processes and a router, and everything of theirs in one folder.
+"""Runs a cluster on this machine, with the files of all its processes in one directory.
 
-FOLDER/map.json            the cluster map: as of the last start, or of the last node that was added
-FOLDER/certs/              the authority and the certificates, unless plain text was asked for
-FOLDER/n1/, n2/, ...       node.toml and the node's data; without a folder data/ it is elsewhere
-FOLDER/router/router.toml, gateway/gateway.toml
-FOLDER/logs/*.log          one a process
-FOLDER/run.json            who runs where, metrics too; only while it runs
-FOLDER/lock                held while it runs: one cluster a folder
+    DIR/map.json            the cluster map as of the last start or the last added node
+    DIR/certs/              the CA and the certificates, unless the cluster is insecure
+    DIR/n1/, n2/, ...       node.toml and data/; a node without data/ is not started
+    DIR/router/router.toml, DIR/gateway/gateway.toml
+    DIR/logs/*.log          one log per process
+    DIR/run.json            process IDs and addresses; exists only while running
+    DIR/lock                held while running, so that only one cluster uses DIR
 
-Each process is the same `mailraft node` or `mailraft router` that runs in production.
+The processes are the same `mailraft node`, `router` and `gateway` that run in production.
 """
 
 from __future__ import annotations
@@ -50,33 +50,42 @@ DEFAULT_NODES = 3
 DEFAULT_SHARDS = 8
 NODES_MAX = 32
 READY_DEADLINE_S = 60.0
-# Between a try whether the cluster is ready and the next.
+# The interval between readiness checks.
 READY_POLL_S = 0.05
-# A process that has just started is tried again soon, not after the backoff of a client.
+# Reconnect quickly to a process that has just started, instead of using a client's normal backoff.
 SOON = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 500),
     ("grpc.max_reconnect_backoff_ms", 200),
 )
-# Calls that run when a local cluster is stopped get this long.
+# The grace period for running calls when a local cluster stops.
 STOP_GRACE_S = 1.0
-# On one's own machine, where a disk with little room is no reason to take nothing.
+# A small reserve, because a developer's machine should accept mail even with little free disk
+# space.
 DISK_RESERVE_BYTES = 256 * 1024 * 1024
-# A process gets this long to end by itself, then SIGKILL.
+# How long a process may take to exit before it is killed.
 STOP_DEADLINE_S = 10.0
-# Children of a parent that was killed end by themselves within their grace.
+# How long to wait for the children of a killed parent to exit by themselves.
 ORPHANS_DEADLINE_S = 15.0
-# The meta group decides on one more node within this.
+# How long to wait for the meta group to admit a new node.
 GROW_DEADLINE_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class LocalOptions:
-    """nodes, shards: of a new folder; None: as it is there, else the default.
+    """The options of a LocalCluster.
 
-    port: of the router, the nodes get those after it; 0: any. A port that is taken is replaced by
-    a free one, that of the router not if port_needed. insecure: plain text. imap_port, lmtp_port:
-    of a gateway, in the same way; None: there is none.
+    Attributes:
+        nodes: The number of nodes. None uses the existing cluster's number, or the default.
+        shards: The number of shards. None uses the existing cluster's number, or the default.
+        port: The router's port; the nodes use the following ones. 0 picks free ports. A port that
+            is in use is replaced by a free one.
+        port_needed: Fail if the router's port is in use, instead of replacing it.
+        insecure: Run without TLS.
+        log_level: The log level of all processes.
+        imap_port: The gateway's IMAP port; 0 picks a free one.
+        lmtp_port: The gateway's LMTP port; 0 picks a free one. If both ports are None, no gateway
+            is started.
     """
 
     nodes: int | None = None
@@ -90,30 +99,32 @@ class LocalOptions:
 
 
 class LocalCluster:
-    """Starts, stops, kills and restarts the processes of one folder.
+    """Starts, stops, kills and restarts the processes of a cluster on this machine.
 
         async with LocalCluster(Path(".mailraft")) as cluster:
             await cluster.wait_ready()
 
-    Leaving the block stops every process; so does the end of this process, however it comes.
+    All processes stop when the block is left, or when this process exits for any reason.
     """
 
-    def __init__(self, folder: Path, options: LocalOptions = LocalOptions()) -> None:  # frozen
+    def __init__(self, folder: Path, options: LocalOptions = LocalOptions()) -> None:
         self.folder = folder.absolute()
         self.options = options
         self.map = cluster_pb2.ClusterMap()
         self.router_address = ""
-        self.imap_address = self.lmtp_address = ""  # of the gateway, if there is one
+        self.imap_address = self.lmtp_address = ""  # Empty if there is no gateway.
         self._lock: int | None = None
-        self._metrics: dict[str, str] = {}  # addresses by the name of a process
+        self._metrics: dict[str, str] = {}  # The metrics address of each process, by name.
         self._nodes: dict[int, Child] = {}
         self._router: Child | None = None
         self._gateway: Child | None = None
-        self._asked: Nodes | None = None  # channels to all processes
+        self._asked: Nodes | None = None  # The channels to all processes.
 
     @property
     def certs_folder(self) -> Path | None:
-        """What a client passes as `certs`; None: plain text."""
+        """The directory that a client passes as `certs`, or None if the cluster runs without
+        TLS.
+        """
         return None if self.options.insecure else self.folder / "certs"
 
     @property
@@ -122,20 +133,24 @@ class LocalCluster:
 
     @property
     def nodes(self) -> list[int]:
-        """The numbers of all nodes that have not left."""
+        """The numbers of all nodes that have not been removed from the cluster."""
         return [node.id for node in self.map.nodes if node.state != _REMOVED]
 
     @property
     def left_out(self) -> list[int]:
-        """Those of them that are not started here, since their data is not here."""
+        """The numbers of the nodes that were not started because their data directory is
+        missing.
+        """
         return [node for node in self.nodes if node not in self._nodes]
 
     def credentials(self, name: str = "admin") -> AnyCredentials:
-        """To connect to any process of the cluster."""
+        """Return the credentials of the certificate `name`, for connecting to any of the
+        processes.
+        """
         return Insecure() if self.certs_folder is None else Credentials(self.certs_folder, name)
 
     def client(self, *, deadline_s: float = 10.0) -> AsyncClient:
-        """A client that goes straight to the leaders."""
+        """Create a client that connects directly to the shard leaders."""
         return AsyncClient(
             self.router_address,
             certs=self.certs_folder,
@@ -147,7 +162,7 @@ class LocalCluster:
         return next(each.address for each in self.map.nodes if each.id == node)
 
     def pid_of(self, node: int) -> int:
-        """Of a node's process; 0 when it does not run."""
+        """Return the process ID of a node, or 0 if it was never started."""
         return self._nodes[node].pid
 
     def data_folder(self, node: int) -> Path:
@@ -172,11 +187,12 @@ class LocalCluster:
         await self.stop()
 
     async def launch(self) -> None:
-        """Start every process; none is ready yet when this returns.
+        """Start all processes, without waiting for them to become ready.
 
         Raises:
-            FolderInUseError: a cluster runs on the folder.
-            SettingsError, MapFileError, CertificateError: what is in the folder does not fit.
+            FolderInUseError: Another cluster is running in the directory.
+            SettingsError, MapFileError, CertificateError: The directory's contents are invalid or
+            do not match the options.
         """
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._take_lock()
@@ -198,7 +214,7 @@ class LocalCluster:
         self._write_run_file()
 
     async def stop(self) -> None:
-        """Stop the router, then the nodes: asked first, killed if they do not end in time."""
+        """Stop the gateway, the router and then the nodes, killing any that do not exit in time."""
         if self._asked is not None:
             await self._asked.close()
             self._asked = None
@@ -215,9 +231,9 @@ class LocalCluster:
             self._lock = None
 
     async def wait_ready(self, deadline_s: float = READY_DEADLINE_S) -> None:
-        """Wait until the router serves and every shard has a leader that says so.
+        """Wait until the router is serving and every shard has a reachable leader.
 
-        Raises NotReadyError when a process ends, or at the deadline.
+        Raises NotReadyError if a process exits or the deadline passes.
         """
         until = time.monotonic() + deadline_s
         while True:
@@ -234,38 +250,41 @@ class LocalCluster:
             await asyncio.sleep(READY_POLL_S)
 
     def ended(self) -> list[Child]:
-        """Processes that were started and run no more."""
+        """Return the processes that were started and have exited unexpectedly."""
         return [child for child in self.children() if not child.running]
 
     # ---- one process --------------------------------------------------------------------------
 
     def kill(self, node: int) -> None:
-        """SIGKILL a node, as a crash would; returns when it is gone."""
+        """Send SIGKILL to a node, simulating a crash, and wait for it to exit."""
         self._nodes[node].kill()
 
     def kill_soon(self, node: int) -> None:
-        """SIGKILL a node without waiting until it is gone; `kill` it before it is started again."""
+        """Send SIGKILL to a node without waiting. Call `kill` before starting the node again."""
         self._nodes[node].kill_soon()
 
     def kill_all_nodes(self) -> None:
-        """SIGKILL all nodes at once."""
+        """Send SIGKILL to all nodes at the same time, and wait for them to exit."""
         for child in self._nodes.values():
             child.kill_soon()
         for child in self._nodes.values():
             child.kill()
 
     def start(self, node: int) -> None:
-        """Start a node again, with its data and at its address."""
+        """Restart a node with its existing data and address."""
         self._nodes[node].start()
         self._write_run_file()
 
     def start_again(self, child: Child) -> None:
-        """Start a process of `ended` again."""
+        """Restart a process that `ended` returned."""
         child.start()
         self._write_run_file()
 
     async def grow(self, *, zone: str = "", host: str = "") -> int:
-        """Have one more node admitted, and start it; its number. It is empty until a rebalance."""
+        """Add a node to the cluster, start it, and return its number.
+
+        It holds no replicas until a rebalance.
+        """
         number = max(node.id for node in self.map.nodes) + 1
         taken = [split_address(node.address)[1] for node in self.map.nodes]
         [port] = ports.choose(1, taken=taken)
@@ -289,46 +308,48 @@ class LocalCluster:
         return admitted
 
     def terminate(self, node: int) -> None:
-        """Ask a node to stop, as an operator does."""
+        """Send SIGTERM to a node, as an operator would."""
         self._nodes[node].terminate()
 
     async def stopped(self, node: int, deadline_s: float = STOP_DEADLINE_S) -> bool:
-        """Wait until a node that was asked has ended; False: it did not in time, and was killed."""
+        """Wait for a node to exit. If it has not after `deadline_s`, kill it and return False."""
         return await self._nodes[node].stopped(deadline_s)
 
     def forget(self, node: int) -> None:
-        """Of a node that was killed for good: nobody waits for it any more."""
+        """Stop tracking a node that was killed permanently, so that readiness checks ignore it."""
         del self._nodes[node]
         self._write_run_file()
 
     async def restart_router(self) -> None:
-        """Ask the router to stop, and start it again at its address."""
+        """Stop the router gracefully and start it again at the same address."""
         assert self._router is not None
         self._router.terminate()
         await self._router.stopped(STOP_DEADLINE_S)
         self.start_again(self._router)
 
     async def leader_of(self, shard: int) -> int | None:
-        """The node that leads the shard, as the running nodes know; None: nobody does."""
+        """Return the number of the node that leads the shard, or None if no running node knows
+        one.
+        """
         return (await self.leaders()).get(shard)
 
     async def leaders(self) -> dict[int, int]:
-        """Shard to the node that leads it, of all shards that have a leader."""
+        """Return the leader's node number for each shard that has a leader."""
         return {shard: hint.node_id for shard, hint in (await self.hints()).items()}
 
     async def hints(self) -> dict[int, cluster_pb2.LeaderHint]:
-        """The same with replica and term."""
+        """Return the leader's node, replica and term for each shard that has a leader."""
         return leaders(await self.maps(self._running_nodes()))
 
     async def maps(self, nodes: Iterable[int]) -> Mapping[int, cluster_pb2.ClusterMap]:
-        """The cluster map as each of these nodes knows it, of those that answer."""
+        """Fetch the cluster map from each of these nodes, omitting those that do not respond."""
         assert self._asked is not None, "the cluster is not started"
         return await self._asked.maps(nodes)
 
-    # ---- inside -------------------------------------------------------------------------------
+    # ---- helpers ---------------------------------------------------------------------------------
 
     def children(self) -> list[Child]:
-        """Processes that should run: not those that stopped in good order, asked or removed."""
+        """Return the processes that should be running, which excludes nodes that exited cleanly."""
         there = [child for child in self._nodes.values() if child.exit_status != 0]
         return [*there, *(each for each in (self._router, self._gateway) if each is not None)]
 
@@ -336,16 +357,16 @@ class LocalCluster:
         return [node for node, child in self._nodes.items() if child.running]
 
     async def _not_ready(self) -> str:
-        """What is still missing until every call would be served; empty: nothing."""
+        """Return the reason why the cluster is not ready, or "" if it is ready."""
         nodes = self._running_nodes()
         maps = dict(await self.maps([ROUTER, *nodes]))
         if maps.pop(ROUTER, None) is None:
-            return "the router does not answer"
+            return "the router does not respond"
         if self.lmtp_address and not ports.accepts(split_address(self.lmtp_address)[1]):
-            return "the gateway does not answer"  # this is the door that it opens last
+            return "the gateway does not respond"  # The gateway opens its LMTP listener last.
         silent = [str(node) for node in nodes if node not in maps]
         if silent:
-            return f"no answer from node {', '.join(silent)}"
+            return f"no response from node {', '.join(silent)}"
         led = leaders(maps)
         headless = [str(shard.id) for shard in self.map.shards if shard.id not in led]
         return f"no leader in shard {', '.join(headless)}" if headless else ""
@@ -357,12 +378,19 @@ class LocalCluster:
         return self.folder / f"n{node}"
 
     def _make_home(self, node: int) -> None:
-        """With an empty folder for its data: before a map names the node, and never again."""
+        """Create a node's directory and empty data directory.
+
+        This is done only once, before the node is added to the map.
+        """
         self._home(node).mkdir(mode=0o700, exist_ok=True)
         self.data_folder(node).mkdir(mode=0o700, exist_ok=True)
 
     def _is_here(self, node: int) -> bool:
-        """Else it would begin on an empty folder, beside the data that it has somewhere."""
+        """Return whether the node's data directory exists.
+
+        Starting a node without it would create an empty store although its data may exist
+        elsewhere.
+        """
         return self.data_folder(node).is_dir()
 
     def _take_lock(self) -> None:
@@ -374,13 +402,15 @@ class LocalCluster:
             running = runfile.read(self.folder)
             who = f" (process {running.pid})" if running is not None else ""
             raise FolderInUseError(
-                f"a cluster runs on {self.folder} already{who}",
-                "stop it with Ctrl-C where it runs, or give another folder with --dir",
+                f"a cluster is already running in {self.folder}{who}",
+                "stop it with Ctrl-C in its terminal, or choose another directory with --dir",
             ) from None
         self._lock = lock
 
     async def _outlive_orphans(self) -> None:
-        """Wait for the children of a parent that was killed: they hold the data and the ports."""
+        """Wait for the children of a killed parent to exit, because they hold the data and the
+        ports.
+        """
         left = runfile.read(self.folder)
         if left is None:
             return
@@ -389,34 +419,36 @@ class LocalCluster:
             while _is_ours(process.pid, self.folder):
                 if time.monotonic() > until:
                     raise ClusterError(
-                        f"process {process.pid} ({process.name}) of an earlier run goes on",
-                        f"end it: kill {process.pid}",
+                        f"process {process.pid} ({process.name}) from an earlier run is "
+                        "still running",
+                        f"stop it: kill {process.pid}",
                     )
                 await asyncio.sleep(READY_POLL_S)
 
     def _settle_map(self) -> int:
-        """Load the map, or make it; give a new address to each node whose port is taken.
+        """Load or create the cluster map and return the router's port.
 
-        Returns the router's port.
+        A node whose port is in use is given a new address.
         """
         options, path = self.options, self.folder / "map.json"
         if options.port_needed and not ports.is_free(options.port):
             raise SettingsError(
-                f"port {options.port} is taken", "name another one, or leave --port out for any"
+                f"port {options.port} is in use",
+                "choose another port, or omit --port to use a free one",
             )
         if path.exists():
             self.map = self._newest_map(path)
             self._check_shape()
             if not any(map(self._is_here, self.nodes)):
                 raise ClusterError(
-                    f"there is a map in {self.folder}, and no data of its nodes (n1/data, ...)",
-                    "bring the data back, or give another folder with --dir",
+                    f"{self.folder} has a cluster map but no node data (n1/data, ...)",
+                    "restore the data, or choose another directory with --dir",
                 )
         else:
             first = options.port + 1 if options.port else 0
             count = options.nodes or DEFAULT_NODES
             if not 1 <= count <= NODES_MAX:
-                raise ClusterError(f"{count} nodes: from 1 to {NODES_MAX} are possible here")
+                raise ClusterError(f"a local cluster can have 1 to {NODES_MAX} nodes, not {count}")
             kept = list(range(first, first + count)) if first else []
             kept = ports.choose(count, wanted=kept, taken=[options.port])
             self.map = mapfile.make(
@@ -442,7 +474,9 @@ class LocalCluster:
         return ports.choose(1, wanted=[options.port] if options.port else [], taken=taken)[0]
 
     def _newest_map(self, path: Path) -> cluster_pb2.ClusterMap:
-        """What the nodes saw last counts for more than the file that they began with."""
+        """Return the newest of the map file and the nodes' own copies, and update the file with
+        it.
+        """
         first = mapfile.load(path)
         copies = [self.data_folder(node.id) / FILE_NAME for node in first.nodes]
         newest = max((first, *map(_copy, copies)), key=lambda each: each.epoch)
@@ -459,11 +493,12 @@ class LocalCluster:
             if number is not None and number != there:
                 raise ClusterError(
                     f"the cluster in {self.folder} has {there} {what}, not {number}",
-                    f"leave --{what} out to start it as it is, or give another folder with --dir",
+                    f"omit --{what} to start the existing cluster, or choose another "
+                    "directory with --dir",
                 )
 
     def metrics_address(self, name: str) -> str:
-        """HOST:PORT of /metrics of a process: n1, n2, ..., router, gateway."""
+        """Return the HOST:PORT of /metrics for the process n1, n2, ..., router or gateway."""
         if name not in self._metrics:
             used = [self.router_address, *(each.address for each in self.map.nodes)]
             taken = [split_address(each)[1] for each in (*used, *self._metrics.values())]
@@ -559,7 +594,10 @@ def _node(number: int, port: int) -> cluster_pb2.Node:
 
 
 def _copy(path: Path) -> cluster_pb2.ClusterMap:
-    """A node's copy of the map; none that counts where it has none, or a damaged one (it tells)."""
+    """Load a node's copy of the map, or return an empty map if the copy is missing or damaged.
+
+    The node reports the damage itself.
+    """
     try:
         return mapfile.load(path, sealed=True) if path.exists() else cluster_pb2.ClusterMap()
     except MapFileError:
@@ -567,7 +605,10 @@ def _copy(path: Path) -> cluster_pb2.ClusterMap:
 
 
 def _is_ours(pid: int, folder: Path) -> bool:
-    """True if the process runs and was started for this folder: numbers are used again."""
+    """Return whether the process is running and belongs to this directory.
+
+    The command line is checked because process IDs are reused.
+    """
     try:
         command = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:

@@ -1,8 +1,8 @@
-"""Free ports of the loopback interface for a local cluster.
+"""Allocates free loopback ports for a local cluster.
 
-Each process takes its ports from a block of its own, so that clusters of several processes never
-meet: not when they start at the same time, nor while a node of one is down. Whoever holds the first
-port of a block has the block, until it ends.
+Each process allocates from a block of ports of its own, so that the clusters of different processes
+never collide, even if they start at the same time or a node is down. A process reserves a block by
+binding its first port until it exits.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from collections.abc import Iterable, Iterator
 from mailraft.cluster.errors import ClusterError
 
 LOOPBACK = "127.0.0.1"
-# Below the range that the kernel takes ports of outgoing connections from (32768 on): the port
-# of a node that is down for a moment must not be taken by somebody's connection meanwhile.
+# The ports lie below the kernel's ephemeral range (32768 and up), so that an outgoing connection
+# cannot take the port of a node that is briefly down.
 FIRST_PORT, END_PORT = 20_000, 32_000
-# Twice what the largest local cluster needs: its ports come round again only after all others.
+# A block is twice as large as the largest local cluster needs, and ports are reused round-robin.
 BLOCK_PORTS = 150
 
 
 def is_free(port: int) -> bool:
-    """True if nobody listens there now."""
+    """Return whether the loopback port can be bound now."""
     with contextlib.closing(socket.socket()) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -37,14 +37,17 @@ def is_free(port: int) -> bool:
 
 
 def accepts(port: int) -> bool:
-    """True if a connection can be made there. Unlike is_free it takes the port from nobody."""
+    """Return whether the loopback port accepts connections.
+
+    Unlike `is_free`, this never binds it.
+    """
     with contextlib.closing(socket.socket()) as probe:
         probe.settimeout(1.0)
         return probe.connect_ex((LOOPBACK, port)) == 0
 
 
 def choose(count: int, *, wanted: Iterable[int] = (), taken: Iterable[int] = ()) -> list[int]:
-    """As many free ports, those of `wanted` first, none of `taken`. Raises ClusterError."""
+    """Return `count` free ports, preferring `wanted` and excluding `taken`. Raises ClusterError."""
     used = set(taken)
     chosen: list[int] = []
     for port in itertools.chain(wanted, itertools.islice(_ours(), BLOCK_PORTS)):
@@ -54,21 +57,21 @@ def choose(count: int, *, wanted: Iterable[int] = (), taken: Iterable[int] = ())
             used.add(port)
             chosen.append(port)
     if len(chosen) < count:
-        raise ClusterError(f"no {count} free ports between {FIRST_PORT} and {END_PORT}")
+        raise ClusterError(f"cannot find {count} free ports between {FIRST_PORT} and {END_PORT}")
     return chosen
 
 
 @functools.cache
 def _ours() -> Iterator[int]:
-    """The ports of this process's block, round and round."""
+    """Reserve a block of ports for this process and return an iterator that cycles through it."""
     blocks = range(FIRST_PORT, END_PORT, BLOCK_PORTS)
     for first in random.sample(blocks, len(blocks)):
         held = socket.socket()
         try:
-            held.bind((LOOPBACK, first))  # without listening: nobody can connect
+            held.bind((LOOPBACK, first))  # The socket does not listen, so nobody can connect.
         except OSError:
             held.close()
         else:
-            held.detach()  # open for as long as this process runs
+            held.detach()  # Keep the socket open until this process exits.
             return itertools.cycle(range(first + 1, first + BLOCK_PORTS))
-    raise ClusterError(f"all ports between {FIRST_PORT} and {END_PORT} are taken")
+    raise ClusterError(f"all ports between {FIRST_PORT} and {END_PORT} are in use")

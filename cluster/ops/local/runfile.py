@@ -1,4 +1,4 @@
-"""run.json in the folder of a local cluster: who runs, at which address. Gone once it stopped."""
+"""Reads and writes run.json, which lists a local cluster's processes while the cluster runs."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ VERSION = 1
 @dataclass(frozen=True, slots=True)
 class RunningProcess:
     name: str
-    node: int  # 0: the router
+    node: int  # 0 for the router.
     address: str
     pid: int
-    metrics: str = ""  # HOST:PORT of /metrics
+    metrics: str = ""  # The HOST:PORT of /metrics.
 
 
 @dataclass(frozen=True, slots=True)
 class RunFile:
-    """What `mailraft up` tells other commands."""
+    """The contents of run.json, through which CLI commands find the cluster of `mailraft up`."""
 
     cluster_id: str
     pid: int
-    certs: str  # relative to the folder; empty: plain text
+    certs: str  # Relative to the cluster directory; empty if TLS is disabled.
     router: RunningProcess
     nodes: tuple[RunningProcess, ...]
 
@@ -37,7 +37,7 @@ class RunFile:
 
 
 def write(folder: Path, run: RunFile) -> None:
-    """Replace the file at once."""
+    """Replace run.json atomically."""
     fresh = folder / f".{RUN_FILE}.{os.getpid()}"
     with open(fresh, "w", encoding="utf-8", opener=private.opener) as file:
         file.write(json.dumps({"version": VERSION, **asdict(run)}, indent=1) + "\n")
@@ -45,9 +45,10 @@ def write(folder: Path, run: RunFile) -> None:
 
 
 def read(folder: Path) -> RunFile | None:
-    """What runs there as far as the file knows; None without a file that can be used.
+    """Read run.json from a cluster directory, or return None if it is missing or invalid.
 
-    Raises PermissionError: somebody else's cluster may run there.
+    Raises PermissionError if it cannot be read, because another user's cluster may be running
+    there.
     """
     try:
         content = json.loads((folder / RUN_FILE).read_text("utf-8"))
