@@ -1,4 +1,7 @@
-"""Address lists of header fields (RFC 5322 section 3.4). Lenient, bounded, never raises."""
+"""Parses the address lists in header fields (RFC 5322 section 3.4).
+
+The parser is lenient, has fixed limits and never raises an exception.
+"""
 
 from __future__ import annotations
 
@@ -9,40 +12,44 @@ from typing import NamedTuple
 from mailraft.mime.encoded_words import WORD, decoded
 from mailraft.mime.steps import Steps, run_steps
 
-ADDRESSES_MAX = 100  # of one field, as message.proto promises
-FIELD_MAX_CHARS = 16 * 1024  # of one field, looked at
-TOKENS_MAX = 2_000  # of one field, read the slow way: about 2 ms
+ADDRESSES_MAX = 100  # Addresses per field, as documented in message.proto.
+FIELD_MAX_CHARS = 16 * 1024  # Only this much of a field is read.
+TOKENS_MAX = 2_000  # Tokens per field that the fallback parser reads.
 _TOKENS_PER_STEP = 500
-PART_MAX_CHARS = 512  # of a name, a local part, a domain
+PART_MAX_CHARS = 512  # The limit for a display name, a local part or a domain.
 
-# What nearly all mail has: name <local@domain>, "name" <local@domain>, local@domain.
-# Possessive throughout: a hostile field must not make it look back.
+# The fast path matches the forms that nearly all mail has: name <local@domain>, "name"
+# <local@domain> and local@domain. All quantifiers are possessive, so that no input causes
+# backtracking.
 _COMMON = re.compile(
     r'(?:(?:"([^"\\]*+)"\s*+|([^\s"<>,:;()@\\][^"<>,:;()@\\]*+))?'
     r'<([^\s"<>,:;()@\\]++)@([^\s"<>,:;()@\\]++)>'
     r'|(?!=\?)([^\s"<>,:;()@\\]++)@([^\s"<>,:;()@\\]++))\s*+(?:,\s*+|$)'
 )
-# One step of the slow way. Never fails to match. An encoded word may hold a comma, and an address
-# of IPv6 colons.
+# This matches one token for the fallback parser, at any position. An encoded word is one token
+# because it may contain a comma, and so is a domain literal because IPv6 addresses contain colons.
 _TOKEN = re.compile(
     r'"([^"\\]*+(?:\\.[^"\\]*+)*)"?|([<>,:;@()])'
     rf'|({WORD}|\[[^\[\]\s]*+\]|[^\s"<>,:;@()\\]++|\\.?)|\s++',
     re.DOTALL,
 )
-# An address within what was quoted or encoded as a whole.
+# Some senders quote or encode the display name and the address together.
 _WITHIN = re.compile(r"([^<>]*)<([^\s<>@]+)@([^\s<>@]+)>")
 _ADDRESS_LAST = re.compile(r"[^\s.@] [^\s@.][^\s@]*+@[^\s@?]++\Z")
-_HIDDEN = re.compile(r"([^\s@]++) at ([^\s@]++)")  # as the archives of Mailman write it
+_HIDDEN = re.compile(r"([^\s@]++) at ([^\s@]++)")  # Mailman archives obfuscate addresses like this.
 
-# Display name, local part, domain; as message.proto's Address. Without a domain: None.
+# The display name, local part and domain of an address, as in the Address of message.proto. The
+# domain is None if the address has none.
 Parsed = tuple[str, str, str | None]
 
 
 def parse(text: str) -> tuple[list[Parsed], bool]:
-    """The addresses of an unfolded field, and whether some were cut to keep a limit.
+    """Parse an unfolded address field.
 
-    A group begins with ("name of the group" as local part, no domain) and ends with an empty one
-    (RFC 9051 section 7.5.2).
+    Return its addresses and whether a limit cut any off.
+
+    Display names are decoded. A group starts with an entry that has the group's name as its local
+    part and an empty domain, and ends with an entirely empty entry (RFC 9051 section 7.5.2).
     """
     cut = len(text) > FIELD_MAX_CHARS
     text = text[:FIELD_MAX_CHARS].strip()
@@ -103,21 +110,24 @@ def _address(name: str, local: str, domain: str | None) -> Parsed:
 
 @dataclass(slots=True)
 class _Part:
-    """What was read of one address so far."""
+    """The tokens that have been read so far for the current address."""
 
     name: list[str] = field(default_factory=list)
     comment: list[str] = field(default_factory=list)
-    route: list[str] | None = None  # within < >
+    route: list[str] | None = None  # The tokens between "<" and ">".
     source_route: list[str] | None = None
     quoted: bool = False
-    trails: bool = False  # no comma stands between the last address and this
+    trails: bool = False  # True if no comma separates this text from the previous address.
 
     def empty(self) -> bool:
         return not self.name and not self.comment and self.route is None
 
 
 class _Slow:
-    """Comments, groups, routes, quoted local parts, and what is not an address at all."""
+    """The fallback parser for address lists that the fast path's regular expression cannot match.
+
+    It handles comments, groups, source routes, quoted local parts and text that is not an address.
+    """
 
     def __init__(
         self,
@@ -130,7 +140,7 @@ class _Slow:
         self._max_addresses, self._max_tokens = max_addresses, max_tokens
         self._part = _Part()
         self._in_group = False
-        self._depth = 0  # of comments
+        self._depth = 0  # The nesting depth of comments.
 
     def run(self, text: str, is_truncated: bool = False) -> Steps[None]:
         """Append the addresses in `text` to the result. Omit the last one if `is_truncated`."""
@@ -174,7 +184,8 @@ class _Slow:
             case ">" | ")":
                 pass
             case "," if self._part.route and self._part.route[0] == "@":
-                self._part.route.append(token)  # between the domains of a route
+                # This comma separates the domains of a source route.
+                self._part.route.append(token)
             case ",":
                 self._end()
             case ":":
@@ -208,7 +219,7 @@ class _Slow:
             self._push_address(before or comment, "".join(part.route))
             if part.source_route:
                 self._record_source_route("".join(part.source_route))
-        elif part.trails and "@" not in before:  # <ann@example.org> Ann
+        elif part.trails and "@" not in before:  # The name follows: <ann@example.org> Ann
             name, local, domain = self.found[-1]
             self.found[-1] = (name or self._normalize(before or comment, "", "")[0], local, domain)
         elif within := _WITHIN.fullmatch(self._decode(before)):
@@ -225,7 +236,10 @@ class _Slow:
             self._push_address(comment, before)
 
     def _push_words(self, words: list[str], comment: str) -> None:
-        """Addresses without commas between them, or behind their names without < and >."""
+        """Append the addresses in a list of words that has no commas or angle brackets.
+
+        The words that precede an address become its display name.
+        """
         name: list[str] = []
         for word in words:
             if len(self.found) > self._max_addresses:

@@ -1,8 +1,9 @@
-"""Charset names of mail, and the codec for each.
+"""Maps the charset names used in mail to Python codecs, and decodes text.
 
-Names come from a fixed list: Python looks a codec up by importing a module of that name, and
-remembers every name that it did not find. A superset stands for what senders confuse with it, as in
-the WHATWG encoding standard, whose labels are all known here.
+Names are looked up in a fixed table, because Python looks up a codec by importing a module of that
+name and caches every name that it fails to find. Where senders confuse a charset with its superset,
+the superset is used, as in the WHATWG Encoding Standard. All labels of that standard are
+recognized.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import functools
 import re
 from typing import Final
 
-# Python's codec, and its names without -, _ and the like, in lower case.
+# Each Python codec maps to its charset names, in lower case and without punctuation.
 _NAMES: Final = {
     "utf-8": "utf8 usascii ascii us 646 iso646us isoir6 ansix341968 ansix341986 unicode11utf8"
     " unicode20utf8 utf8mb4 unknown8bit",
@@ -62,7 +63,7 @@ _NAMES: Final = {
 }
 _CODECS: Final = {name: codec for codec, names in _NAMES.items() for name in names.split()}
 
-# Code pages by number, as Windows counts them: windows-1251, cp1251, ibm850, 1251.
+# Windows code page numbers appear in names such as windows-1251, cp1251, ibm850 and 1251.
 _PAGES: Final = {
     **{
         number: f"cp{number}"
@@ -100,10 +101,10 @@ _JOINTS = str.maketrans("", "", " \t\"'-_.,;+()")
 
 @functools.lru_cache(maxsize=256)
 def codec_of(charset: str) -> str:
-    """Python's codec for a charset as mail names it; empty: not known."""
+    """Return the Python codec for a MIME charset name, or an empty string if it is unknown."""
     if len(charset) > _NAME_MAX_CHARS:
         return ""
-    # Behind * a language (RFC 2231 section 5), behind : a year.
+    # A language may follow "*" (RFC 2231 section 5), and a year may follow ":".
     name = charset.lower().partition("*")[0].partition(":")[0].translate(_JOINTS)
     for bare in (name, name.removeprefix("x"), name.removeprefix("cs")):
         if bare in _CODECS:
@@ -115,7 +116,11 @@ def codec_of(charset: str) -> str:
 
 
 def text_of(content: bytes, charset: str) -> str:
-    """What cannot be decoded is U+FFFD. By a name that is not known: UTF-8 if it is, else Latin."""
+    """Decode bytes in a MIME charset, replacing undecodable bytes with U+FFFD.
+
+    An empty charset means UTF-8. With an unknown charset, the bytes are decoded as UTF-8 if they
+    are valid UTF-8, and otherwise as Windows-1252.
+    """
     codec = codec_of(charset) if charset else "utf-8"
     try:
         return decode(content, codec) if codec else content.decode("utf-8")
@@ -124,7 +129,11 @@ def text_of(content: bytes, charset: str) -> str:
 
 
 def guessed(content: bytes, charset: str) -> str:
-    """As text_of. By no name, or a wrong one: UTF-8 if some of it is, else Latin."""
+    """Decode bytes whose MIME charset may be missing or wrong, replacing undecodable bytes.
+
+    If the charset is missing, unknown, ASCII or UTF-8, the bytes are decoded as UTF-8. They are
+    decoded as Windows-1252 instead if none of their non-ASCII sequences is valid UTF-8.
+    """
     codec = codec_of(charset) or "utf-8"
     try:
         text = decode(content, codec)
@@ -136,12 +145,14 @@ def guessed(content: bytes, charset: str) -> str:
 
 
 def of_html(content: bytes) -> str:
-    """The charset that a page names itself, if any."""
+    """Return the charset that an HTML document declares in a meta tag, or an empty string."""
     named = _META_CHARSET.search(content, 0, 4096)
     return named[1].decode() if named else ""
 
 
 def decode(content: bytes, codec: str, errors: str = "replace") -> str:
-    """By a codec of codec_of. Never has surrogates: UTF-7 may hold half a pair."""
+    """Decode bytes with a Python codec, and replace the unpaired surrogates that UTF-7 can
+    yield.
+    """
     text = content.decode(codec, errors)
     return text.encode("utf-8", "replace").decode() if codec == "utf-7" else text

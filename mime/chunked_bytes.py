@@ -1,4 +1,4 @@
-"""The bytes of a large message, read with a few of its chunks in memory."""
+"""Random access to a large message while only a few of its chunks are in memory."""
 
 from __future__ import annotations
 
@@ -8,19 +8,25 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 from typing import Final, Self
 
-# In memory: one is read on from, the next one looked into.
+# Two chunks are cached: the one being read, and the next one for lookahead.
 _KEPT_MAX: Final = 2
 _CR, _LF = b"\r\n"
 
 
 class ChunkedBytes:
-    """Places count from the first byte of all; a range ends before `end`."""
+    """A read-only byte sequence whose chunks are loaded on demand.
+
+    Offsets count from the start of the first chunk, and the end of a range is exclusive.
+    """
 
     def __init__(self, sizes_bytes: Sequence[int], opened: Callable[[int], bytes]) -> None:
-        """opened: the bytes of a chunk by its number, again whenever they are wanted."""
+        """Store the size of each chunk, and a function that loads a chunk by its index.
+
+        The function may be called more than once for the same chunk.
+        """
         self._starts = list(accumulate(sizes_bytes, initial=0))
         self._opened = opened
-        self._kept: dict[int, bytes] = {}  # the last used is last
+        self._kept: dict[int, bytes] = {}  # The most recently used chunk is last.
 
     @classmethod
     def of(cls, raw: bytes) -> Self:
@@ -41,13 +47,13 @@ class ChunkedBytes:
         return b"".join(chunk[first:last] for _, chunk, first, last in self._runs(begin, end))
 
     def find(self, wanted: bytes, begin: int, end: int) -> int:
-        """As bytes.find: the first place, or -1."""
+        """Return the offset of the first occurrence of a byte string in a range, or -1."""
         for start, chunk, first, last in self._runs(begin, end):
             at = chunk.find(wanted, first, last)
             if at >= 0:
                 return start + at
             edge = start + last
-            if edge < end:  # it may lie across
+            if edge < end:  # A match may span the chunk boundary.
                 low = max(begin, edge - len(wanted) + 1)
                 at = self.slice(low, min(end, edge + len(wanted) - 1)).find(wanted)
                 if at >= 0:
@@ -55,7 +61,7 @@ class ChunkedBytes:
         return -1
 
     def lines(self, begin: int, end: int) -> int:
-        """Lines that end with CRLF, LF, CR or at the end."""
+        """Count the lines in a range. A line ends with CRLF, LF, CR or the end of the range."""
         found, before = 0, _LF
         for _, chunk, first, last in self._runs(begin, end):
             found += chunk.count(b"\n", first, last) + chunk.count(b"\r", first, last)
@@ -65,7 +71,11 @@ class ChunkedBytes:
         return found + (before not in (_CR, _LF))
 
     def _runs(self, begin: int, end: int) -> Iterator[tuple[int, bytes, int, int]]:
-        """Where a chunk begins, the chunk, and from where to where of it, for all of a range."""
+        """Yield each chunk that overlaps a byte range.
+
+        Each item holds the offset of the chunk, its bytes, and the start and end of the overlap
+        within it.
+        """
         number = bisect_right(self._starts, begin) - 1
         while begin < end:
             start, stop = self._starts[number], min(end, self._starts[number + 1])

@@ -1,4 +1,4 @@
-"""The i;unicode-casemap collation (RFC 5051), which SORT and THREAD use (RFC 5256 section 7)."""
+"""Sort keys for text, based on the i;unicode-casemap collation (RFC 5051, RFC 5256 section 7)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ KEY_MAX_BYTES: Final = 1_000
 
 
 def collation_key(text: str) -> bytes:
-    """Return the beginning of the text in a form whose octets compare as the collation does."""
+    """Return a key whose bytes compare as the text does under i;unicode-casemap (RFC 5051).
+
+    IMAP SORT and THREAD use this key. It is truncated to KEY_MAX_BYTES.
+    """
     text = text[:KEY_MAX_BYTES]
     canonical = text.upper() if text.isascii() else "".join(map(_canonicalize, text))
     return canonical.encode()[:KEY_MAX_BYTES]

@@ -1,5 +1,6 @@
-"""The Date field as a time (RFC 5322 sections 3.3 and 4.3), and what else senders write there:
-asctime, ISO 8601, JavaScript's.
+"""Parses the Date header field (RFC 5322 sections 3.3 and 4.3).
+
+Nonstandard formats that senders use, such as asctime, ISO 8601 and JavaScript's, are also accepted.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _CLOCK = re.compile(
     re.IGNORECASE,
 )
 _CLOCK_OF_DOTS = re.compile(r"(?<![\d.])(\d{1,2})\.(\d\d)\.(\d\d)()(?![\d.])")
-# Not the - within 02-Mar-10.
+# This must not match the hyphens in a date such as 02-Mar-10.
 _OFFSET = re.compile(
     r"(?:^|\s|(?<=GMT)|(?<=UTC)|(?<=UT))[+-]??([+-]|(?=0\d[03]0\b))\s?(\d{1,2}?):?(\d\d)?(?!\d)",
     re.IGNORECASE,
@@ -30,11 +31,11 @@ _OFFSET = re.compile(
 _ISO_DAY = re.compile(r"(?<!\d)(\d{4})[-/.年](\d{1,2})[-/.月](\d{1,2})(?!\d)")
 _YEAR_LAST = re.compile(r"(?<!\d)(\d{1,2})([-/.])(\d{1,2})[-/.](\d{4})(?!\d)")
 _LONG_ZONE = re.compile(r"\b(Eastern|Central|Mountain|Pacific) (Standard|Daylight) Time")
-_NO_COMMENTS = str.maketrans("()", "  ")  # a zone may stand in one
+_NO_COMMENTS = str.maketrans("()", "  ")  # A comment may contain the time zone.
 _WORD = re.compile(r"[^\W\d]+")
 _NUMBER = re.compile(r"(?<!\d)(?:191\d\d|\d{1,4})(?!\d)")
 
-# How they begin, also where a program wrote them in its user's language.
+# These are the prefixes of month names, including those that localized mail clients write.
 _MONTH_NAMES: Final = (
     "jan ene gen, feb fév fev, mar mär mrz mrt, apr avr abr, may mai mag mei maj, jun juin giu, "
     "jul juil lug, aug aoû ago, sep set, oct okt ott out, nov, dec dez déc dic des"
@@ -44,7 +45,8 @@ _MONTHS: Final = {
     for number, names in enumerate(_MONTH_NAMES.split(","), 1)
     for name in names.split()
 }
-# By hours east of UTC. What is not here (the military letters too) says nothing: UTC.
+# Time zone names are listed by their hours east of UTC. Any other name, including the military
+# letters, is treated as UTC.
 _ZONES_BY_HOURS: Final = {
     -10: "hst",
     -9: "akst",
@@ -76,19 +78,24 @@ _EPOCH_DAY: Final = date(1970, 1, 1).toordinal()
 
 
 def time_ms(text: str) -> int | None:
-    """Return the time in milliseconds since 1970, or None if the text is not a date."""
+    """Parse a Date field into milliseconds since the Unix epoch, or return None if it is
+    invalid.
+    """
     parsed = _parse(text)
     return parsed and parsed[0] - parsed[1] * 1000
 
 
 def local_time_ms(text: str) -> int | None:
-    """Return the time as `time_ms` does, but disregard the zone that the text names."""
+    """Parse a Date field into milliseconds since the Unix epoch, as if its time zone were UTC.
+
+    Return None if the text is not a date.
+    """
     parsed = _parse(text)
     return parsed and parsed[0]
 
 
 def _parse(text: str) -> tuple[int, int] | None:
-    """Return the local time in milliseconds, and the zone's offset from UTC in seconds."""
+    """Parse a date into its local time in milliseconds and its UTC offset in seconds, or None."""
     match = _COMMON.match(text)
     if match is None:
         return _slowly(text.translate(_NO_COMMENTS))
@@ -123,7 +130,7 @@ def _slowly(text: str) -> tuple[int, int] | None:
 
 
 def _day(text: str) -> tuple[int, int, int] | None:
-    """Year, month and day, from what is left without the time and the zone."""
+    """Parse the year, month and day from a date whose time and time zone have been removed."""
     iso = _ISO_DAY.search(text)
     if iso is not None:
         return int(iso[1]), int(iso[2]), int(iso[3])
@@ -131,10 +138,11 @@ def _day(text: str) -> tuple[int, int, int] | None:
         first, second = int(found[1]), int(found[3])
         if found[2] == "." or first > 12 or first == second:
             return int(found[4]), second, first
-        return (int(found[4]), first, second) if second > 12 else None  # 2/3/2010 may be either
+        return (int(found[4]), first, second) if second > 12 else None  # 2/3/2010 is ambiguous.
     words = _WORD.findall(text.lower())
     months = [each for word in words if (each := _MONTHS.get(word[:4]) or _MONTHS.get(word[:3]))]
-    is_tuesday = len(months) > 1 and words[0].startswith("mar")  # mardi, martes
+    # "mardi" and "martes" are not March.
+    is_tuesday = len(months) > 1 and words[0].startswith("mar")
     month = months[is_tuesday] if months else None
     numbers = _NUMBER.findall(text)
     if month is None or len(numbers) < 2:
@@ -142,7 +150,7 @@ def _day(text: str) -> tuple[int, int, int] | None:
     day, year = numbers[:2]
     if int(day) > 31:
         day, year = year, day
-    full = int(year[-3:] if len(year) > 4 else year)  # 19100 and 0100 came after 1999
+    full = int(year[-3:] if len(year) > 4 else year)  # Y2K bugs wrote 2000 as 19100 or 0100.
     if len(year) < 4 or 100 <= full < 200:  # RFC 5322 section 4.3
         full += 2000 if full < 50 else 1900
     return full, month, int(day)
@@ -156,6 +164,6 @@ def _local_time(
         return None
     if not (hour < 24 and minute < 60 and second <= 60 and abs(offset_s) < OFFSET_MAX_S):
         return None
-    # As calendar.timegm: a day or a second too many counts into what follows.
+    # As in calendar.timegm, an excess day or a leap second carries over into the next unit.
     days = date(year, month, 1).toordinal() - _EPOCH_DAY + day - 1
     return (((days * 24 + hour) * 60 + minute) * 60 + second) * 1000, offset_s

@@ -1,4 +1,7 @@
-"""RFC 2047: text of other charsets in header fields. Best effort, bounded, never raises."""
+"""Decodes and encodes RFC 2047 encoded words, which carry non-ASCII text in header fields.
+
+Decoding is lenient, has fixed limits and never raises an exception.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,9 @@ from base64 import b64encode
 
 from mailraft.mime.charsets import codec_of, decode
 
-# The text may hold what it must not: blanks, and some ? that do not end the word ("?=3D" does not
-# if more of the word is behind it). It never holds "=?", with which the next one begins, or an
-# endless row of words would be read again from each of them.
+# Senders put illegal characters into the encoded text: spaces, and question marks that do not end
+# the word ("?=3D" does not end it if more of the word follows). The text may not contain "=?",
+# which starts the next word. Otherwise a long run of words would be rescanned from each of them.
 WORD = (
     r"=\?[!-<>@-~]{1,60}\?[BbQq]\?"
     r"[^?]*(?:(?:(?<!=)\?(?!=)|\?=(?=[0-9A-Fa-f]{2}[^?\s]*\?=))[^?]*){0,100}\?="
@@ -20,23 +23,24 @@ _NO_LETTER = re.compile(rb"[^A-Za-z0-9+/]+")
 _BETWEEN_WORDS = re.compile(r"(\?=)\s+(?==\?)")
 
 _CHARS_PER_WORD = 11  # Even at four bytes each, they fit into an encoded word of 75 characters.
-_REMOVED = "\0\r\n\ufeff"  # an encoded word may hold what a header must not
+_REMOVED = "\0\r\n\ufeff"  # An encoded word can contain characters that a header must not.
 
 
 def decoded(text: str) -> str:
-    """The text with its encoded words decoded. Those of a charset not known stay as they are."""
+    """Decode the RFC 2047 encoded words in a header value. Words in unknown charsets are kept."""
     if "=?" not in text:
         return text
-    if text.find("?=") < text.rfind("=?"):  # else there are no two
+    if text.find("?=") < text.rfind("=?"):  # Otherwise there is at most one encoded word.
         text = _BETWEEN_WORDS.sub(r"\1", text)
     parts: list[str] = []
     end = 0
-    run: list[tuple[str, str]] = []  # words that touch and have the same charset
+    run: list[tuple[str, str]] = []  # Adjacent words with the same charset.
     codec = ""
     for match in _WORD.finditer(text):
         _, charset, encoding, content = match[0][:-2].split("?", 3)
         found, gap = codec_of(charset), text[end : match.start()]
-        if found == "utf-8" and "utf" not in charset.lower():  # us-ascii, unknown-8bit
+        # For example us-ascii or unknown-8bit.
+        if found == "utf-8" and "utf" not in charset.lower():
             found = _utf_8_or_latin(_bytes_of(encoding, content, found))
         if gap or found != codec:
             parts += (_text_of(run, codec), gap)
@@ -48,7 +52,7 @@ def decoded(text: str) -> str:
             parts.append(match[0])
     parts += (_text_of(run, codec), text[end:])
     whole = "".join(parts)
-    for each in _REMOVED:  # a third of what str.translate takes
+    for each in _REMOVED:  # This is faster than str.translate.
         whole = whole.replace(each, "")
     return whole
 
@@ -72,7 +76,11 @@ def _utf_8_or_latin(content: bytes) -> str:
 
 
 def _text_of(run: list[tuple[str, str]], codec: str) -> str:
-    """Words may share a character between them, and four letters of base64 too."""
+    """Decode a run of adjacent encoded words that have the same charset.
+
+    The words are decoded together, because senders split multibyte characters and base64 quanta
+    across words.
+    """
     if not run:
         return ""
     content = b"".join(_bytes_of(*word, codec) for word in run)
@@ -89,13 +97,14 @@ def _text_of(run: list[tuple[str, str]], codec: str) -> str:
 
 
 def _bytes_of(encoding: str, text: str, codec: str) -> bytes:
-    content = text.encode("ascii" if text.isascii() else codec, "replace")  # raw letters stay
+    # Keep unencoded characters.
+    content = text.encode("ascii" if text.isascii() else codec, "replace")
     return binascii.a2b_qp(content, header=True) if encoding in "Qq" else bytes_of_base64(content)
 
 
 def bytes_of_base64(content: bytes) -> bytes:
-    """Whatever is cut off, left out or in between."""
+    """Decode base64 leniently, tolerating truncation, missing padding and invalid characters."""
     try:
         return binascii.a2b_base64(content + b"===")
-    except binascii.Error:  # a letter too many
+    except binascii.Error:  # One character is left over after the last complete quantum.
         return binascii.a2b_base64(_NO_LETTER.sub(b"", content)[:-1] + b"===")

@@ -1,5 +1,7 @@
-"""Where a header ends, its fields, and what MIME fields say (RFC 5322 section 2.2, RFC 2045
-section 5.1, RFC 2231). Lenient, bounded, never raises.
+"""Parses headers and MIME fields (RFC 5322 section 2.2, RFC 2045 section 5.1, RFC 2231).
+
+The module finds the end of a header, unfolds its fields and decodes MIME parameters. It is lenient,
+has fixed limits and never raises an exception.
 """
 
 from __future__ import annotations
@@ -13,10 +15,10 @@ from urllib.parse import unquote_to_bytes
 from mailraft.mime import charsets
 from mailraft.mime.encoded_words import decoded
 
-HEADER_MAX_BYTES: Final = 1024 * 1024  # of one part, looked at
-FIELDS_MAX: Final = 10_000  # of one header
+HEADER_MAX_BYTES: Final = 1024 * 1024  # Only this much of a header is read.
+FIELDS_MAX: Final = 10_000  # Fields per header.
 PARAMETERS_MAX: Final = 64
-VALUE_MAX_CHARS: Final = 8 * 1024  # of a MIME field
+VALUE_MAX_CHARS: Final = 8 * 1024  # The limit for the value of a MIME field.
 PARAMETER_MAX_CHARS: Final = 2 * 1024
 
 # This much must follow a line that is not a field before the header is known to end there.
@@ -24,12 +26,13 @@ _LOOKAHEAD_BYTES: Final = 1024
 
 BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
 
-# What a line of a header begins with: a name and a colon, or a blank where it goes on with the one
-# before. Lines of an mbox may have slipped in.
+# A header line starts with a field name and a colon, or with whitespace if it is a continuation
+# line. Leftover mbox "From " lines are also accepted.
 _BEGIN = rb"[!-9;-~]*+[ \t]*+:|[ \t]|>?From "
 _LINE_END = rb"(?:\r\n|\n|\r(?!\n))"
-# Some other line is a stray one if such a field follows soon: else the text begins there, without
-# the empty line. A line that parts the parts of a multipart never strays.
+# Any other line is a stray line within the header if a well-known field follows within three lines.
+# Otherwise the body starts at that line, and the empty line is missing. A multipart delimiter is
+# never a stray line.
 _AFTER_STRAY = (
     rb"(?:(?!--)[^\r\n]++"
     + _LINE_END
@@ -40,8 +43,8 @@ _EMPTY_LINE = re.compile(_LINE_END)
 _NO_FIELD = re.compile(rb"(?!" + _BEGIN + rb"|" + _AFTER_STRAY + rb")")
 _LAST_LINE_END = re.compile(_LINE_END + _NO_FIELD.pattern)
 
-# No group that is repeated possessively: before 3.11.5 Python takes what its last, vain turn read
-# for matched.
+# Groups are not repeated possessively, because Python before 3.11.5 includes the last, failed
+# repetition in the match.
 _PARAMETER = re.compile(
     r"(?:;|(?<=\")\s)\s*+([^\s=;\"]++)\s*+=\s*+(?:\"([^\"\\]*+(?:\\.[^\"\\]*+)*)\"?|([^;]*+))",
     re.DOTALL,
@@ -49,11 +52,11 @@ _PARAMETER = re.compile(
 _ESCAPED = re.compile(r"\\(.)", re.DOTALL)
 _COMMENT = re.compile(r"\([^()]*\)")
 _BEHIND_CHARSET = re.compile(r" (?:\(|\w+=)")
-_PIECE = re.compile(r"([^*]+)(?:\*(\d{1,3}))?(\*)?")  # RFC 2231: name, section, is encoded
+_PIECE = re.compile(r"([^*]+)(?:\*(\d{1,3}))?(\*)?")  # RFC 2231: name, section, encoded flag.
 
 
 def header_end(block: bytes) -> int:
-    """Where the last line of the header ends, before the empty line if there is one."""
+    """Return the offset after the last header line, which excludes the empty line after it."""
     start = len(BYTE_ORDER_MARK) if block.startswith(BYTE_ORDER_MARK) else 0
     if _NO_FIELD.match(block, start):
         return start
@@ -78,14 +81,15 @@ def find_body(window: bytes, is_complete: bool) -> tuple[int, int] | None:
 
 
 class Header(NamedTuple):
-    fields: dict[str, list[str]]  # all values of the wanted ones, unfolded, by lower-case name
-    whole: bool  # nothing was cut to keep a limit
-    strays: bool  # it has lines that are no fields
+    fields: dict[str, list[str]]  # The unfolded values of the requested fields, by lower-case name.
+    whole: bool  # False if a limit truncated the header.
+    strays: bool  # True if the header contains lines that are not fields.
 
 
 def header_fields(block: bytes, wanted: Collection[str]) -> Header:
-    """Of a header without what is behind it. Bytes that are no UTF-8 are surrogates: `text_of`
-    reads them.
+    """Unfold and return the requested fields of a header block that does not include the body.
+
+    Bytes that are not valid UTF-8 become surrogate escapes, which `decode_value` resolves.
     """
     text = block.decode("utf-8", "surrogateescape")
     if "\r" in text:
@@ -104,7 +108,7 @@ def header_fields(block: bytes, wanted: Collection[str]) -> Header:
         if name not in wanted:
             if colon and " " not in name:
                 continue
-            name = name.rstrip()  # a blank before the colon is obsolete, and read
+            name = name.rstrip()  # Whitespace before the colon is obsolete syntax, but is accepted.
             strays |= not colon or " " in name
         if colon and name in wanted:
             if name in found:
@@ -115,7 +119,7 @@ def header_fields(block: bytes, wanted: Collection[str]) -> Header:
 
 
 def read_header(raw: bytes, start: int, end: int, wanted: Collection[str]) -> tuple[Header, int]:
-    """The header of a message or part between two places, and where its body begins."""
+    """Parse the header of the message or part `raw[start:end]`. Return it and the body's offset."""
     start += 3 * raw.startswith(BYTE_ORDER_MARK, start)
     if raw.startswith((b"\n", b"\r\n"), start):
         return Header({}, True, False), raw.index(b"\n", start) + 1
@@ -136,8 +140,10 @@ def read_header(raw: bytes, start: int, end: int, wanted: Collection[str]) -> tu
 
 
 def text_of(value: str, charset: str = "") -> str:
-    """Without surrogates and blanks around it. Bytes that are no UTF-8 are read in the charset that
-    the mail names; they are U+FFFD if it names none.
+    """Return a raw header value as text, without surrogate escapes or surrounding whitespace.
+
+    A value that is not valid UTF-8 is decoded in `charset`. Without a charset, its invalid bytes
+    become U+FFFD. Encoded words are not decoded.
     """
     if not value.isascii():
         content = value.encode("utf-8", "surrogateescape")
@@ -151,8 +157,10 @@ def text_of(value: str, charset: str = "") -> str:
 
 
 def split_value(value: str) -> tuple[str, str]:
-    """What stands before the first semicolon or blank, in lower case and without comments; and the
-    parameters behind it, where the semicolon may be forgotten.
+    """Split the value of a MIME field into its first token and the text of its parameters.
+
+    The token, such as "text/plain", is returned in lower case and without comments. A missing
+    semicolon before the first parameter is tolerated.
     """
     first, semicolon, rest = value[:VALUE_MAX_CHARS].partition(";")
     if "(" in first:
@@ -163,7 +171,7 @@ def split_value(value: str) -> tuple[str, str]:
 
 
 def boundary_of(rest: str) -> bytes:
-    """The boundary among the parameters of a Content-Type, byte for byte; empty: none."""
+    """Return the exact bytes of the boundary parameter of a Content-Type, or b"" if it has none."""
     for match in islice(_PARAMETER.finditer(rest), PARAMETERS_MAX):
         if match[1].lower() == "boundary":
             found = _value(match)
@@ -174,8 +182,10 @@ def boundary_of(rest: str) -> bytes:
 
 
 def parameters(rest: str, charset: str = "") -> dict[str, str]:
-    """Parameters in lower-case names, those that come in pieces joined and decoded (RFC 2231). That
-    form counts where a plain one stands beside it for old programs.
+    """Parse the parameters of a MIME field into decoded values by lower-case name.
+
+    RFC 2231 continuations are joined and decoded. If a parameter appears in both the RFC 2231 form
+    and the plain form for older clients, the RFC 2231 form takes precedence.
     """
     plain, pieces = _parameters(rest)
     found = {name: decoded(text_of(value, charset)) for name, value in plain.items()}
@@ -184,7 +194,7 @@ def parameters(rest: str, charset: str = "") -> dict[str, str]:
     return {text_of(name): value.replace("\0", "") for name, value in found.items()}
 
 
-_Pieces = dict[int, tuple[bool, str]]  # by section: is it encoded, and the value
+_Pieces = dict[int, tuple[bool, str]]  # Each section number maps to (is_encoded, value).
 
 
 def _parameters(rest: str) -> tuple[dict[str, str], dict[str, _Pieces]]:
@@ -202,11 +212,11 @@ def _parameters(rest: str) -> tuple[dict[str, str], dict[str, _Pieces]]:
 
 
 def _value(match: re.Match[str]) -> str:
-    """Of a _PARAMETER."""
+    """Return the unquoted value of a parameter that the _PARAMETER pattern matched."""
     quoted = match[2]
     if quoted is None:
         bare = str(match[3]).strip()[:PARAMETER_MAX_CHARS]
-        if " " in bare and match[1].lower() == "charset":  # a comment, or a semicolon forgotten
+        if " " in bare and match[1].lower() == "charset":  # A comment follows, or a ";" is missing.
             return _BEHIND_CHARSET.split(bare, 1)[0].rstrip()
         return bare
     return (_ESCAPED.sub(r"\1", quoted) if "\\" in quoted else quoted)[:PARAMETER_MAX_CHARS]
@@ -219,7 +229,7 @@ def _joined(parts: _Pieces, charset: str) -> str:
         is_encoded, value = parts[place]
         if is_encoded and not joined and "'" in value:  # charset'language'text
             before, _, text = value.partition("'")
-            if "'" in text or charsets.codec_of(before):  # the second ' may be forgotten
+            if "'" in text or charsets.codec_of(before):  # The second quote may be missing.
                 named, value = before, text.partition("'")[2] if "'" in text else text
         content = value.encode("utf-8", "surrogateescape")
         joined += unquote_to_bytes(content) if is_encoded else content

@@ -1,7 +1,7 @@
-"""Text as searches compare it: without case and accents, any blanks and line ends as one blank.
+"""Normalizes ("folds") text for searching: removes case and accents, and collapses whitespace.
 
-Both sides are folded, so that a word is found however it was typed: "Muller", "MÜLLER" and a name
-decomposed by a Mac are the same. Nodes and gateways both search, and must find the same.
+Both the query and the message are folded, so that "Muller", "MÜLLER" and the decomposed form that
+macOS writes all match. Nodes and gateways use the same functions and so find the same messages.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ import unicodedata
 from collections.abc import Callable, Iterator
 from itertools import chain
 
-# Of one call: it holds up every other thread for about 50 ns a character where text is not ASCII.
+# This limits one call, which holds the GIL for a time proportional to the length of non-ASCII text.
 FOLDED_MAX_CHARS = 16 * 1024
 _PIECE_CHARS = 4 * 1024
 
 _ADDRESS_FIELDS = frozenset(("from", "sender", "reply-to", "to", "cc", "bcc"))
 
-# What has no other form in Unicode, and what programs type in place of ' " and -.
+# These are letters without a Unicode decomposition, and typographic variants of ' " and -.
 _ALIKE = {
     "æ": "ae",
     "œ": "oe",
@@ -30,10 +30,11 @@ _ALIKE = {
     **dict.fromkeys("“”„‟", '"'),
     **dict.fromkeys("‐‑‒–—―−", "-"),
 }
-# ø, ł, đ and their like, which Unicode does not take apart.
+# Unicode does not decompose letters such as ø, ł and đ, so their base letter is taken from the
+# name.
 _LETTER_WITH = re.compile(r"LATIN (?:SMALL|CAPITAL) LETTER ([A-Z]) WITH ")
-# Where marks are accents, points or invisible. In the scripts between them (of India and Southeast
-# Asia, and kana) they are letters of their own.
+# In these ranges, combining marks are accents, vowel points or invisible. In the scripts between
+# them (those of India and Southeast Asia, and kana), marks change the letter and are kept.
 _MARKED = chain(
     range(0x00A1, 0x0700),
     range(0x1AB0, 0x2180),
@@ -47,7 +48,7 @@ _MARKED = chain(
 
 
 def _plain(letter: str) -> str:
-    """A letter without its marks; empty for a mark, and for what is not seen, as a soft hyphen."""
+    """Return a character without its accents, or "" for a combining or invisible character."""
     found = ""
     for each in letter if letter in _ALIKE else unicodedata.normalize("NFKD", letter):
         if unicodedata.category(each) not in ("Mn", "Me", "Cf"):
@@ -57,13 +58,17 @@ def _plain(letter: str) -> str:
 
 
 _PLAIN = {code: plain for code in _MARKED if (plain := _plain(chr(code))) != chr(code)}
-# Chinese, Japanese and Korean lines end within words, and blanks there are a matter of taste.
+# Chinese, Japanese and Korean text wraps within words, and spaces in it are optional.
 _CJK = "\u1100-\u11ff\u2e80-\u31ff\u3400-\u9fff\uac00-\ud7ff\uf900-\ufaff"
 _BLANK_IN_CJK = re.compile(rf" (?:(?<=[{_CJK}] )(?=[{_CJK}]|\Z)|(?<=\A )(?=[{_CJK}]))")
 
 
 def folded(text: str) -> str:
-    """Its beginning, for comparisons. A blank at either end stays: who asks for one means it."""
+    """Normalize text for searching: remove case and accents, and collapse whitespace.
+
+    Only the first FOLDED_MAX_CHARS are used. A leading or trailing space is kept, because it is
+    significant in a query.
+    """
     text = text[:FOLDED_MAX_CHARS]
     if text.isascii():
         text = text.lower()
@@ -76,20 +81,25 @@ def folded(text: str) -> str:
 
 
 def folded_pieces(text: str) -> Iterator[str]:
-    """All of a long text, in pieces to be joined: other threads get their turn in between."""
+    """Normalize a text of any length for searching, and yield it in pieces for the caller to join.
+
+    Working in pieces releases the GIL between them, so that other threads can run.
+    """
     begin = 0
     while begin < len(text):
         end = begin + _PIECE_CHARS
         while end < begin + FOLDED_MAX_CHARS and any(map(str.isspace, text[end - 1 : end + 1])):
-            end += 1  # blanks must be seen together to become one
+            end += 1  # A run of whitespace must stay in one piece to be collapsed.
         yield folded(text[begin:end])
         begin = end
 
 
 def containing(value: str, field: str = "") -> Callable[[str], bool]:
-    """Whether a folded text contains a value. A blank asked for may be an end of the text.
+    """Return a predicate that tests whether an already folded text contains a search string.
 
-    field: the text is that `folded_field`, which has names of people without their quotes.
+    A space at either end of the search string also matches the start or end of the text. If `field`
+    names an address field, double quotes in the search string are ignored, because display names
+    are stored without them.
     """
     wanted = folded(value.replace('"', "") if field in _ADDRESS_FIELDS else value)
     begins, ends, whole = wanted.lstrip(), wanted.rstrip(), wanted.strip()

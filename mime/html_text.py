@@ -1,6 +1,6 @@
-"""The text of HTML as it is read: without tags, comments, styles and scripts, words whole.
+"""Extracts the visible text of HTML, without tags, comments, styles and scripts.
 
-For any text whatsoever: never fails, and takes time in proportion to its length.
+Inline tags do not split words. Extraction accepts any input and takes linear time.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-# Tags that part words. All others stand within them, unknown ones too, as browsers have it.
+# These tags separate words. As in browsers, all other tags, including unknown ones, are inline.
 _BREAKS: Final = frozenset((
     "address", "article", "aside", "blockquote", "body", "br", "caption", "center", "dd", "details",
     "dialog", "dir", "div", "dl", "dt", "fieldset", "figcaption", "figure", "footer", "form",
@@ -20,7 +20,7 @@ _BREAKS: Final = frozenset((
 ))  # fmt: skip
 _LINKS: Final = frozenset(("a", "area"))
 _UNSEEN: Final = frozenset(("script", "style", "title", "xml"))
-# Each costs about a microsecond. Behind them all tags part words.
+# After this many tags, the rest is stripped by a cheaper rule in which every tag separates words.
 TAGS_MAX: Final = 100_000
 
 _NAME = re.compile(r"/?([a-zA-Z][^\s/>]{0,32})")
@@ -30,17 +30,20 @@ _HREF = re.compile(r"""\shref\s*=\s*(?:"([^"]*)|'([^']*)|([^\s"'>]+))""", re.IGN
 _BARE_AMPERSAND = re.compile(r"&(?!#|\w{1,32};)")
 _OPEN_VALUE = re.compile(r'=\s*"[^"]*\Z')
 _TAG = re.compile(r"<[^<>]*>")
-# html.unescape() fails at those of more than 4,300 digits.
+# html.unescape() raises an exception for numeric references with more than 4,300 digits.
 _LONG_NUMBER = re.compile(r"&#[xX]?[0-9a-fA-F]{20,};?")
 
 
 def text_of(source: str, links: list[str] | None = None) -> str:
-    """Return the visible text, and append the targets of the links to `links` if it is given."""
+    """Return the visible text of HTML, and append its link targets to `links` if that is given."""
     return unescaped("".join(_texts(source, [] if links is None else links)))
 
 
 def _complete_tag(tag: str, text: str) -> tuple[str, str]:
-    """Return the tag and the text after it, if the ">" between them was inside a quoted value."""
+    """Repair a tag that was split at a ">" inside a quoted attribute value.
+
+    Return the complete tag and the text after it.
+    """
     if tag.count('"') % 2 and _OPEN_VALUE.search(tag):
         value, _, rest = text.partition('"')
         attributes, closes, behind = rest.partition(">")
@@ -56,7 +59,7 @@ def _link_target(tag: str) -> str:
 
 
 def unescaped(text: str) -> str:
-    """With characters in place of their names and numbers."""
+    """Replace the named and numeric HTML character references in a text with their characters."""
     return html.unescape(_LONG_NUMBER.sub("", text)) if "&" in text else text
 
 
@@ -64,7 +67,7 @@ def _texts(source: str, links: list[str]) -> Iterator[str]:
     first, *pieces = source.split("<", TAGS_MAX)
     yield first
     rest = pieces.pop() if len(pieces) == TAGS_MAX else ""
-    ends = ""  # what ends the comment, style or script that a piece is in
+    ends = ""  # The terminator of the comment, style or script that is being skipped.
     for piece in pieces:
         if ends:
             if ends == "-->":

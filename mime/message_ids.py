@@ -1,4 +1,4 @@
-"""Message ids in header fields (RFC 5322 section 3.6.4), as mail programs have written them."""
+"""Parses message IDs in header fields (RFC 5322 section 3.6.4), including nonstandard forms."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ID_MAX_CHARS: Final = 512
 
 _ID = re.compile(r"<([^<>]{1,512})>")
 _FIRST = re.compile(r"(?:\s*<[^<>]*>[\s,]*)+")
-# Behind a comment, or behind words that say what it is.
+# This matches an ID that follows a comment or a phrase such as "your message".
 _TOLD = re.compile(
     r"\s*(?:\([^()]*\)|(?:(?:your|in) )?(?:message|article)(?:-id)?:?)\s*(<[^<>]*>)", re.IGNORECASE
 )
@@ -21,19 +21,25 @@ _COMMENT = re.compile(r"\([^()]*\)")
 
 
 def ids_of(value: str) -> list[str]:
-    """Without < and >. One that stands without them is taken if it stands alone."""
+    """Return the IDs in a Message-ID or References field, without their angle brackets.
+
+    An ID without angle brackets is accepted only if it is the entire value.
+    """
     value = _plain(value)
     if "<" not in value:
         alone = value.strip()
         return [alone[:ID_MAX_CHARS]] if alone and not re.search(r"\s", alone) else []
-    # One that was broken in two by a fold is whole again; a phrase is no id.
+    # An ID that folding split in two is rejoined. A phrase in angle brackets is not an ID.
     found = map(str.split, _ID.findall(value))
     return ["".join(each) for each in found if len(each) == 1 or "@" in "".join(each)]
 
 
 def answered(value: str) -> list[str]:
-    """The ids of an In-Reply-To. It may tell in words what is answered (RFC 822 section 4.6.2), and
-    the address of who wrote that: taken for an id, it would join all answers to one person.
+    """Return the message IDs in an In-Reply-To field, without their angle brackets.
+
+    The field may also contain a phrase (RFC 822 section 4.6.2) with the address of the original
+    author. That address is omitted, because as an ID it would put all replies to one person in one
+    thread.
     """
     value = _plain(value)
     if first := _FIRST.match(value):
@@ -43,13 +49,13 @@ def answered(value: str) -> list[str]:
         return ids_of(told[1])
     before, begins, last = value.rpartition("<")
     found, _, behind = last.partition(">")
-    # The id comes last. It has a digit, or a date before it; a name has neither.
+    # The ID comes last. Unlike an address, it contains a digit or follows a date.
     if _COMMENT.sub("", behind).strip(' ."') or not _DIGIT.search(before + found.partition("@")[0]):
         return []
     return ids_of(f"<{found}>" if begins else value)
 
 
 def _plain(value: str) -> str:
-    """Of a field that was encoded as if it were text, or part of a link or a page."""
+    """Undo the RFC 2047, URL or HTML encoding that some senders apply to a message ID field."""
     value = decoded(value)
     return value if "<" in value else unquote(value.replace("&lt;", "<").replace("&gt;", ">"))

@@ -1,7 +1,7 @@
-"""The searchable text of a message: its header fields and what is read of its body, folded.
+"""Extracts the searchable text of a message: its header fields and the text of its body.
 
-For any bytes whatsoever: never fails, takes time in proportion to the size, and is bounded by it.
-Runs in another thread, so what is slow is done in pieces: others get their turn in between.
+Extraction accepts any bytes, and its time and output are linear in their size. It runs in a worker
+thread, so slow operations are done in pieces that release the GIL in between.
 """
 
 from __future__ import annotations
@@ -18,17 +18,19 @@ from mailraft.mime.fields import BYTE_ORDER_MARK, FIELDS_MAX
 from mailraft.mime.folding import folded_pieces
 from mailraft.mime.parts import MimePart, parse_parts
 
-# Of one message, from its beginning: long mails are long by what is attached.
+# Only the beginning of a message is searched. Large messages are mostly attachments.
 MESSAGE_MAX_BYTES = 4 * 1024 * 1024
-TEXT_MAX_CHARS = 1024 * 1024  # of that, decoded: about 100 ms of a thread where it is not ASCII
-# Parsed again: what lies deeper than the levels of a structure, and messages encoded as a whole.
+TEXT_MAX_CHARS = 1024 * 1024  # The limit for the decoded body text.
+# This limits the reparsing of parts beyond the maximum nesting depth, and of attached messages that
+# have a transfer encoding.
 PARSED_AGAIN_MAX_BYTES = 4 * 1024 * 1024
 
-# Of an attached message, as mail programs show it above its text.
+# These fields of an attached message count as body text, because mail clients display them.
 _SHOWN = ("from", "to", "cc", "date", "subject")
 
-_FLOWED = re.compile(r" \r?\n(?:>+ ?| )?")  # RFC 3676: a line that goes on, and how the next begins
-# Marks of quoting between two lines of Chinese or Japanese, which end within words.
+# A soft line break and the next line's prefix (RFC 3676).
+_FLOWED = re.compile(r" \r?\n(?:>+ ?| )?")
+# Chinese and Japanese lines wrap within words, so quote markers between two lines are removed.
 _QUOTE_IN_CJK = re.compile(r"\n>[> ]{0,20}(?=[\u2e80-\u9fff])")
 
 
@@ -44,9 +46,9 @@ class SearchableText:
 
 
 class _Part(NamedTuple):
-    raw: bytes  # what its places count in
+    raw: bytes  # The bytes to which the offsets of the part refer.
     part: MimePart
-    attached: bool = False  # a message within one
+    attached: bool = False  # True for a message that is attached to another.
 
     def header(self) -> bytes:
         return self.raw[self.part.header_offset_bytes :][: self.part.header_size_bytes]
@@ -59,7 +61,7 @@ class _Part(NamedTuple):
 
 
 def text_of(raw: bytes) -> SearchableText:
-    """As conditions compare it."""
+    """Return the header fields and body text of a message, decoded and folded for searching."""
     raw = raw[:MESSAGE_MAX_BYTES]
     parts = list(_parts(raw))
     fields = [(name, _folded(value)) for name, value in _fields(parts[0])]
@@ -87,7 +89,7 @@ def _up_to_limit(parts: list[_Part]) -> Iterator[str]:
 
 
 def _parts(raw: bytes) -> Iterator[_Part]:
-    """The message and all within, in their order."""
+    """Yield a message and all its nested parts, depth first."""
     left_bytes = PARSED_AGAIN_MAX_BYTES
     waiting = [_Part(raw, parse_parts(raw).root)]
     while waiting:
@@ -102,7 +104,11 @@ def _parts(raw: bytes) -> Iterator[_Part]:
 
 
 def _parsed_again(found: _Part) -> list[_Part]:
-    """What is in a part that the structure has nothing of."""
+    """Parse the children of a part that the first pass left unparsed.
+
+    This happens if the part is nested too deeply or is an attached message with a transfer
+    encoding.
+    """
     if _holds_message(found.part):
         raw = found.content()
         return [_Part(raw, parse_parts(raw).root, attached=True)]
@@ -115,7 +121,9 @@ def _holds_message(part: MimePart) -> bool:
 
 
 def _charset(part: MimePart) -> str:
-    """The first that is named."""
+    """Return the first charset that a part or one of its descendants declares, or an empty
+    string.
+    """
     own = part.parameters.get("charset", "")
     return own or next(filter(None, map(_charset, part.parts)), "")
 
@@ -141,7 +149,7 @@ def _file_name(part: MimePart) -> str:
 
 
 def _text(found: _Part) -> str:
-    """What is read of a part itself, without those in it."""
+    """Return the readable text of one MIME part, excluding the text of its children."""
     part, text = found.part, ""
     if found.attached:
         text = "".join(f"{value}\n" for name, value in _fields(found) if name in _SHOWN)

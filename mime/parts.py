@@ -1,9 +1,10 @@
-"""The MIME parts of a message with their places in its bytes (RFC 2045, 2046).
+"""Parses a message into its MIME parts and their byte offsets (RFC 2045, RFC 2046).
 
-For any bytes whatsoever: never fails, takes time in proportion to the size, and is bounded in
-parts, levels and text. What is malformed is read as most mail programs do: a part's header ends at
-the first line that is no header field; the end of an outer part ends what is open within; a
-multipart whose boundary never comes is one part of plain text. Line ends are CRLF, LF or CR.
+The parser accepts any bytes, takes linear time, and limits the number of parts, the nesting depth
+and the amount of field text. It treats malformed mail as most mail clients do. A header ends at the
+first line that is not a header field. The end of an outer part also ends all parts inside it. A
+multipart whose boundary never occurs has a single text/plain part. Lines may end with CRLF, LF or
+CR.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from mailraft.mime.multipart import split_multipart
 
 PARTS_MAX = 1_000
 LEVELS_MAX = 32
-# Text of all parts together: a reply holds it.
+# This limits the field values of all parts together, because they must fit into one response.
 TEXT_MAX_BYTES = 1024 * 1024
 
 _FIELDS = (
@@ -40,7 +41,7 @@ _FIELDS = (
     "content-location",
     "content-md5",
 )
-# In which the end of a header is sought. One that is longer ends with the last.
+# The end of a header is sought in windows of these sizes. A longer header is cut at the last one.
 _HEADER_WINDOWS_BYTES = (4 * 1024, 64 * 1024, HEADER_MAX_BYTES)
 _ENCODINGS_IN_PLACE = ("7bit", "8bit", "binary")
 
@@ -108,14 +109,15 @@ class _Parser:
         self._raw, self._on_nested_message = raw, on_nested_message
         self._parts = 0
         self._text_bytes = 0
-        self._boundary = b""  # of the part whose header was read last
-        self._charset = ""  # the first that is named: of raw text in headers
+        self._boundary = b""  # The boundary of the part whose header was read last.
+        self._charset = ""  # The first declared charset, used for 8-bit text in headers.
         self.truncated = False
 
     def message(self, part: MimePart, start: int, end: int, prefix: str, level: int) -> None:
-        """A whole message between two places: the outermost, or one in a message/rfc822 part.
+        """Parse the top-level message, or one inside a message/rfc822 part, from a byte range.
 
-        A multipart has no number of its own here; anything else is part 1 (RFC 9051, 6.4.5.1).
+        A multipart message has no part number of its own. The body of any other message is part 1
+        (RFC 9051 section 6.4.5.1).
         """
         self._part(part, start, end, f"{prefix}1", level, ("text", "plain"))
         if part.type == "multipart":
@@ -131,7 +133,9 @@ class _Parser:
         level: int,
         default: tuple[str, str],
     ) -> None:
-        """Everything of a part but the parts of a multipart."""
+        """Parse the header, offsets and attached message of a part, but not a multipart's
+        children.
+        """
         self._parts += 1
         part.part_id = part_id
         body = self._header(part, start, end, default)
@@ -164,7 +168,7 @@ class _Parser:
             self._part(child, first, last, f"{prefix}{number}", level + 1, default)
             if child.type == "multipart":
                 self._children(child, f"{prefix}{number}.", level + 1)
-        if not part.parts and self._room(level):  # IMAP has no multipart without parts
+        if not part.parts and self._room(level):  # IMAP requires at least one part.
             self._parts += 1
             text = MimePart(f"{prefix}1", parameters={"charset": self._charset or "us-ascii"})
             part.parts.append(text)
@@ -177,8 +181,9 @@ class _Parser:
         return False
 
     def _between(self, boundary: bytes, begin: int, end: int) -> Iterator[tuple[int, int]]:
-        """What lies between the delimiter lines. The line end before one belongs to it (RFC 2046
-        section 5.1.1).
+        """Yield the byte range of each part of a multipart body.
+
+        The line ending before a delimiter line belongs to the delimiter (RFC 2046 section 5.1.1).
         """
         for first, last in split_multipart(self._raw, boundary, begin, end):
             if last == end:
@@ -191,10 +196,10 @@ class _Parser:
             at -= 1
         return at - 1 if at > first and self._raw.byte(at - 1) == 0x0D else at
 
-    # ---- the header of a part
-
     def _header(self, part: MimePart, start: int, end: int, default: tuple[str, str]) -> int:
-        """Reads the fields; where the body begins, behind the empty line."""
+        """Parse the MIME header fields into `part`, and return the offset at which its body
+        starts.
+        """
         block, blank = self._header_block(start, end)
         header = header_fields(block, _FIELDS)
         self.truncated |= not header.whole
@@ -208,7 +213,7 @@ class _Parser:
         return start + len(block) + blank
 
     def _header_block(self, start: int, end: int) -> tuple[bytes, int]:
-        """The lines of the fields, and how long the empty line behind them is."""
+        """Return the header lines of a part, and the length of the empty line that follows them."""
         window, offsets = b"", None
         for size in _HEADER_WINDOWS_BYTES:
             window = self._raw.slice(start, min(end, start + size))

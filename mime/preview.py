@@ -1,6 +1,6 @@
-"""What a list of messages shows of a body: the start of its text, and whether files are attached.
+"""Builds the preview text of a message and detects whether it has attachments.
 
-Reads no more than it needs: of a text its beginning, of the parts behind only their headers.
+Only the beginning of the first text part and the headers of the following parts are read.
 """
 
 from __future__ import annotations
@@ -13,21 +13,22 @@ from mailraft.mime.fields import boundary_of, read_header, split_value
 from mailraft.mime.multipart import split_multipart
 
 PREVIEW_MAX_CHARS: Final = 256  # RFC 8621 section 4.1.4
-PARTS_MAX: Final = 100  # looked at
-DELIMITERS_MAX: Final = 1_000  # of one multipart, true and false ones
+PARTS_MAX: Final = 100  # The maximum number of parts to examine.
+DELIMITERS_MAX: Final = 1_000  # Boundary occurrences examined per multipart.
 LEVELS_MAX: Final = 16
 
 FIELDS: Final = ("content-type", "content-transfer-encoding", "content-disposition", "content-id")
 _Fields = dict[str, list[str]]
 
-# Of the text, still encoded: more is read where quotes, or styles and scripts, come first.
+# These are the sizes of encoded text to read. The larger size is used if the text starts with
+# quotes, styles or scripts.
 _TEXT_BYTES: Final = (2 * 1024, 16 * 1024)
 _HTML_BYTES: Final = (8 * 1024, 64 * 1024)
-_TOKENS_MAX: Final = 5_000  # of HTML: about 2 ms
-_ENOUGH_CHARS: Final = PREVIEW_MAX_CHARS * 3 // 2  # before blanks are taken out
-_ENOUGH_BEFORE_QUOTE_CHARS: Final = 20  # of what stands before the first quote
+_TOKENS_MAX: Final = 5_000  # The maximum number of HTML tokens to read.
+_ENOUGH_CHARS: Final = PREVIEW_MAX_CHARS * 3 // 2  # Measured before collapsing whitespace.
+_ENOUGH_BEFORE_QUOTE_CHARS: Final = 20  # This much text before the first quote is sufficient.
 
-# What has a preview: a multipart too whose boundary never comes.
+# These types provide a preview. A multipart does so if its boundary never occurs.
 _READ: Final = frozenset(
     (
         "text/plain",
@@ -39,14 +40,15 @@ _READ: Final = frozenset(
     )
 )
 
-# Signatures, what is encrypted, and the key to it.
+# Signatures, encrypted content and its control information do not count as attachments.
 _NO_FILES: Final = frozenset(
     f"application/{kind}"
     for bare in ("pgp-signature", "pgp-encrypted", "pkcs7-signature", "pkcs7-mime")
     for kind in (bare, f"x-{bare}")
 )
 _NO_FILES_WITHIN: Final = frozenset(("encrypted", "report"))
-# The header of a part that is text and has no name: most parts behind the first.
+# This matches the header of a text part without a file name, which is the common case after the
+# first part.
 _BARE_TEXT = re.compile(
     rb"(?:content-type:\s*text/(?:plain|(html))(?:;\s*(?:charset|format)=[^\s;]+)*[ \t;]*\r?\n"
     rb"|content-transfer-encoding:[^\n]*\n)+\r?\n",
@@ -56,15 +58,16 @@ _NAME = re.compile(r";\s*(?:file)?name[\d*]*\s*=", re.IGNORECASE)
 _CHARSET = re.compile(r"\bcharset\s*=\s*\"?([^\s;\"]+)", re.IGNORECASE)
 _DIGIT = re.compile(r"\d")
 
-_TO_TAG_END = r'[^<>"]*(?:"[^"<]*"[^<>"]*)*[^<>]*>?'  # a > in a value ends no tag
-# A step through HTML: what nobody reads, a quote, a tag that parts no words, another, or text.
+_TO_TAG_END = r'[^<>"]*(?:"[^"<]*"[^<>"]*)*[^<>]*>?'  # A ">" in a quoted value does not end a tag.
+# An HTML token is the start of invisible content, a blockquote tag, an inline tag, any other tag,
+# or text.
 _TOKEN = re.compile(
     r"<(?:(!--|(?:style|script|title|xml)(?=[\s>])(?!\s?/))|(/?blockquote\b)[^<>]*>?"
     r"|(/?(?:a|abbr|b|bd[io]|big|cite|code|del|em|font|i|ins|kbd|mark|nobr|q|s|samp|small|span|strike"
     rf"|strong|su[bp]|tt|u|var|wbr|o:p)\b){_TO_TAG_END}|[/!?a-z]{_TO_TAG_END}\s*)|([^<]+|<)",
     re.IGNORECASE,
 )
-_UNREAD, _QUOTE, _INLINE, _TEXT = 1, 2, 3, 4  # its groups
+_UNREAD, _QUOTE, _INLINE, _TEXT = 1, 2, 3, 4  # The capture groups of _TOKEN.
 _END_OF_UNREAD: Final = {
     "!--": re.compile("-->"),
     **{
@@ -72,36 +75,40 @@ _END_OF_UNREAD: Final = {
         for name in ("style", "script", "title", "xml")
     },
 }
-# Soft hyphens and blanks of no width: newsletters fill their first lines with them.
+# Newsletters pad their first lines with soft hyphens and zero-width characters.
 _UNSEEN: Final = dict.fromkeys((0xAD, 0x34F, 0x200B, 0x200C, 0x200D, 0x2060, 0xFEFF))
 
 
 class Part(NamedTuple):
-    """One that is no multipart."""
+    """A MIME part that has no parts inside it."""
 
-    kind: str  # its type: text/plain
-    rest: str  # and the parameters of that
+    kind: str  # The media type, such as text/plain.
+    rest: str  # The unparsed parameters of the media type.
     fields: _Fields
-    within: str  # what kind of multipart it is in; empty: it is the whole message
-    start: int  # of its body
+    within: str  # The subtype of the enclosing multipart, or empty for the message itself.
+    start: int  # The offset of the body.
     end: int
 
 
 class Seen(NamedTuple):
     preview: str
     has_attachment: bool
-    charset: str  # the first that the mail names
+    charset: str  # The first charset that the message declares.
 
 
 def look(raw: bytes, fields: _Fields, body: int) -> Seen:
-    """fields: FIELDS of the message's header. body: where it ends."""
+    """Return the preview text, attachment flag and first declared charset of a message.
+
+    `fields` holds the MIME fields (FIELDS) of the message's header, and `body` is the offset at
+    which its body starts.
+    """
     found = _Look(raw)
     found.part(fields, body, len(raw), "", 0)
     return Seen(found.preview, found.attached, found.charset)
 
 
 class _Look:
-    """Through the parts in their order, for as long as there is something to find."""
+    """Visits the parts of a message in order until the preview and attachment flag are known."""
 
     __slots__ = ("attached", "charset", "is_html", "preview", "raw", "seen_text")
 
@@ -131,7 +138,7 @@ class _Look:
             self.preview = self.preview or _preview(self.raw, part, charset)
 
     def _parts(self, within: str, boundary: bytes, start: int, end: int, level: int) -> bool:
-        """Of a multipart: whether it has any."""
+        """Visit the parts of a multipart body, and return whether it has any."""
         found = False
         for first, last in split_multipart(self.raw, boundary, start, end, DELIMITERS_MAX):
             found = True
@@ -148,10 +155,11 @@ class _Look:
 
 
 def _is_attachment(part: Part, *, first: bool, is_html: bool) -> bool:
-    """As people mean it: a file that came with the mail. Not what the text shows within it, nor a
-    signature, nor the footer of a mailing list.
+    """Return whether a user would regard a MIME part as an attached file.
 
-    first: no text came before. is_html: some did that can show pictures.
+    Inline images, signatures and mailing list footers are not attachments. `first` means that no
+    text part came before this part. `is_html` means that an HTML part, which can embed images, came
+    before it.
     """
     kind, main = part.kind, part.kind.partition("/")[0]
     disposition = named = ""
@@ -164,7 +172,7 @@ def _is_attachment(part: Part, *, first: bool, is_html: bool) -> bool:
     if part.within == "related" and main in ("image", "text", "font"):
         return attached and not has_id
     match main:
-        case "multipart":  # its parts are not there: it is taken at its word
+        case "multipart":  # Its parts are missing, so only the declared type can decide.
             return kind == "multipart/mixed"
         case "text" if kind in ("text/plain", "text/html"):
             if first or part.within == "alternative":
@@ -177,9 +185,6 @@ def _is_attachment(part: Part, *, first: bool, is_html: bool) -> bool:
             return not is_html
         case _:
             return True
-
-
-# ---- the start of the text
 
 
 def _preview(raw: bytes, part: Part, charset: str) -> str:
@@ -196,7 +201,7 @@ def _preview(raw: bytes, part: Part, charset: str) -> str:
         found, enough = _without_quotes(text)
         if enough or part.start + size >= part.end:
             break
-    return _shortened(found or text.replace(">", " "))  # it may be nothing but a quote
+    return _shortened(found or text.replace(">", " "))  # The text may be only a quote.
 
 
 def _charset_of(rest: str) -> str:
@@ -211,8 +216,10 @@ def _shortened(text: str) -> str:
 
 
 def _without_quotes(text: str) -> tuple[str, bool]:
-    """Nor with what announces them, nor with what is below a line like ---- Original ----. Whether
-    no more needs to be read.
+    """Return the unquoted text of a body, and whether that is enough text for a preview.
+
+    Quoted lines and their attribution line are removed, and so is everything below a separator such
+    as "-----Original Message-----".
     """
     kept: list[str] = []
     size = 0
@@ -240,7 +247,10 @@ def _without_quotes(text: str) -> tuple[str, bool]:
 
 
 def _drop_announcement(kept: list[str]) -> None:
-    """On 2 March 2010 Ann <ann@example.org> wrote: - in one line or two, in any language."""
+    """Remove a trailing attribution such as "On 2 March 2010 Ann wrote:" from a list of lines.
+
+    The attribution may span one or two lines and be in any language.
+    """
     if kept and kept[-1].endswith(":"):
         if _DIGIT.search(kept[-1]):
             kept.pop()
@@ -249,11 +259,12 @@ def _drop_announcement(kept: list[str]) -> None:
 
 
 def _of_html(markup: str) -> str:
-    """Its lines as they are read, without styles, scripts and comments. Those of a quote begin as
-    in plain text.
+    """Convert the beginning of an HTML document to plain text, without styles, scripts or comments.
+
+    Lines inside a blockquote start with ">", as quoted lines in plain text do.
     """
     parts: list[str] = []
-    size = depth = 0  # depth: of quotes
+    size = depth = 0  # `depth` is the nesting depth of blockquotes.
     line_end = "\n"
     at = max(markup.find("<body"), markup.find("<BODY"), 0)
     for _ in range(_TOKENS_MAX):

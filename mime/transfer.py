@@ -1,4 +1,4 @@
-"""Undoes the Content-Transfer-Encoding of a text, whatever was put before or behind it."""
+"""Decodes the Content-Transfer-Encoding of text, tolerating plain text before or after it."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import binascii
 import re
 
 _SOFT_BREAK = re.compile(rb"=[ \t]*(?:\r\n|[\r\n])")
-# The first line of a body, or a long one, and those that go on with it. Lists put a plain footer
-# behind it, gateways a warning before it.
+# This matches a run of base64 lines that starts at the beginning of the body or with a long line.
+# Mailing lists append a plain-text footer to such a run, and mail gateways prepend a warning.
 _BASE64 = re.compile(
     rb"(?:\A\s*+|^(?=[A-Za-z0-9+/]{16}))"
     rb"(?:[A-Za-z0-9+/]{16,}+[ \t]*+\n)*[A-Za-z0-9+/]*+={0,2}[ \t]*+$",
@@ -26,6 +26,6 @@ def decoded(content: bytes, encoding: str) -> bytes:
 
 
 def _from_base64(block: re.Match[bytes]) -> bytes:
-    """Of one that was cut off, what is whole."""
+    """Decode a run of base64 lines. If it is truncated, decode the complete bytes."""
     data = block[0].translate(None, b"= \t\n")
     return binascii.a2b_base64(data[: len(data) - (len(data) % 4 == 1)] + b"===")

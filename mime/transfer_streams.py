@@ -24,7 +24,12 @@ _PADDING_MAX_BYTES = 1000
 
 
 def decode_base64(data: bytes, final: bool) -> tuple[bytes, bytes]:
-    """Ignore characters outside the alphabet, and everything after the padding."""
+    """Decode a chunk of base64.
+
+    Return the decoded bytes and the remainder for the next call.
+
+    Characters outside the alphabet, and everything after the padding, are ignored.
+    """
     text, padding, _ = data.partition(b"=")
     letters = text.translate(None, _NOT_BASE64)
     if padding or final:
@@ -35,7 +40,12 @@ def decode_base64(data: bytes, final: bool) -> tuple[bytes, bytes]:
 
 
 def decode_quoted_printable(data: bytes, final: bool) -> tuple[bytes, bytes]:
-    """Decode lines that end with CRLF. An equals sign that starts no escape stands for itself."""
+    """Decode a chunk of quoted-printable.
+
+    Return the bytes and the remainder for the next call.
+
+    Lines must end with CRLF. An equals sign that does not start an escape sequence is kept.
+    """
     if final:
         data, remainder = data.rstrip(b" \t").removesuffix(b"="), b""
     else:

@@ -1,4 +1,4 @@
-"""Names of mailboxes in modified UTF-7 (RFC 3501 section 5.1.3)."""
+"""Converts mailbox names to and from modified UTF-7 (RFC 3501 section 5.1.3)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _ENCODED_MAX_CHARS = 16 * 1024
 
 
 def encode(name: str) -> str:
-    """Encode a name as printable ASCII."""
+    """Encode a mailbox name in modified UTF-7, which consists of printable ASCII."""
     return _TO_ENCODE.sub(_encode_run, name)
 
 
@@ -24,7 +24,10 @@ def _encode_run(run: re.Match[str]) -> str:
 
 
 def decode(name: str) -> str:
-    """Decode a name. Raises ValueError if it is too long or not in canonical form."""
+    """Decode a mailbox name from modified UTF-7.
+
+    Raises ValueError if the name is too long or is not in canonical form.
+    """
     if "&" in name and len(name) > _ENCODED_MAX_CHARS:
         raise ValueError("mailbox name is too long")
     decoded = _ENCODED.sub(_decode_run, name)

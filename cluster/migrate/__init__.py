@@ -1,1 +1,1 @@
-"""Mail as files: mbox, Maildir, .eml."""
+"""Imports mail from files and IMAP servers, and exports it as mbox, Maildir or .eml files."""

@@ -1,7 +1,8 @@
-"""Mail to deliver: a packed corpus, a tree of .eml files, a Maildir or an mbox file.
+"""Reads sample mail for demos, benchmarks and tests from an archive, .eml files, Maildir or mbox.
 
-The bytes are as found. Only mbox framing is taken off, since it is no part of a message; ">From "
-quoting stays as it is, because an mbox file does not say whether it quotes.
+Messages are returned byte for byte. Only the mbox framing is removed, because it is not part of a
+message. ">From " lines are left unchanged, because an mbox file does not record whether it uses
+quoting.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 PACKED_SUFFIX = ".tar.zst"
 MESSAGE_SUFFIX = ".eml"
-LEADS_OUT = "is a link that leads out of its folder"
-# Of an archive between two files in it: their names and such, which are held in memory.
+LEADS_OUT = "is a symbolic link that points outside its directory"
+# This limits the tar headers between two archive members, because they are held in memory.
 _HEADERS_MAX_BYTES = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class CorpusMessage:
-    """One message. `name` finds it again in the corpus."""
+    """A message of a corpus. `name` identifies it within the corpus."""
 
     name: str
     raw: bytes
@@ -39,10 +40,11 @@ Reader = Callable[[Path, int], Iterator[CorpusMessage]]
 
 
 class Corpus:
-    """Messages in a fixed order. Iterating reads them again: a corpus may exceed the memory.
+    """A collection of sample messages on disk, which is iterated in a fixed order.
 
-    Of a message in an archive at most max_bytes and one more are unpacked: a small archive can hold
-    a very large file. Raises CorpusError if there is no mail at the path.
+    Each iteration reads the messages again, because a corpus may not fit into memory. At most
+    `max_bytes + 1` bytes of an archive member are decompressed, because a small archive can contain
+    a very large file. The constructor raises CorpusError if the path contains no mail.
     """
 
     def __init__(self, path: Path, max_bytes: int = UPLOAD_MAX_BYTES) -> None:
@@ -50,7 +52,7 @@ class Corpus:
         self.kind, self._read = _reader(path)
 
     def __iter__(self) -> Iterator[CorpusMessage]:
-        """Raises CorpusError for a damaged archive or an unreadable file."""
+        """Yield the messages. Raises CorpusError for a corrupt archive or an unreadable file."""
         try:
             yield from self._read(self.path, self._max_bytes)
         except (OSError, tarfile.TarError, zstandard.ZstdError, EOFError) as error:
@@ -58,31 +60,31 @@ class Corpus:
 
 
 def leads_out(folder: Path, path: Path) -> bool:
-    """True for what lies in the folder by name only: a link to a file that is somewhere else."""
+    """Return whether a path resolves, through symbolic links, to a location outside a directory."""
     return not path.resolve().is_relative_to(folder.resolve())
 
 
 def default_path() -> Path:
-    """The messages that come with the repository."""
+    """Return the directory of the sample messages that are included in the repository."""
     return Path(__file__).resolve().parents[2] / "tests" / "data"
 
 
 def _reader(path: Path) -> tuple[str, Reader]:
     if not path.exists():
-        raise CorpusError(f"there is no corpus at {path}", "name a folder or an mbox file")
+        raise CorpusError(f"there is no corpus at {path}", "specify a directory or an mbox file")
     if path.is_file():
         if path.name.endswith(PACKED_SUFFIX):
-            return "packed corpus", _read_archive
+            return "compressed corpus", _read_archive
         with path.open("rb") as file:
             if mbox.is_mbox(file.read(mbox.CONTEXT_BYTES)):
                 return "mbox file", _read_mbox
         raise CorpusError(f"{path} is neither a {PACKED_SUFFIX} archive nor an mbox file")
     if any(path.glob(f"*{PACKED_SUFFIX}")):
-        return "packed corpus", _read_packed
+        return "compressed corpus", _read_packed
     if (path / "cur").is_dir() and (path / "new").is_dir():
         return "Maildir", _read_maildir
     if next(path.rglob(f"*{MESSAGE_SUFFIX}"), None) is not None:
-        return "folder of messages", _read_tree
+        return "directory of .eml files", _read_tree
     raise CorpusError(
         f"there is no mail in {path}",
         f"expected *{PACKED_SUFFIX}, *{MESSAGE_SUFFIX} at any depth, a Maildir or an mbox file",
@@ -97,12 +99,16 @@ def _read_packed(folder: Path, max_bytes: int) -> Iterator[CorpusMessage]:
 
 def _check_link(folder: Path, path: Path) -> None:
     if leads_out(folder, path):
-        raise CorpusError(f"{path} {LEADS_OUT}", "copy the file there, or name its own folder")
+        raise CorpusError(
+            f"{path} {LEADS_OUT}",
+            "copy the file into the directory, or specify the directory that contains it",
+        )
 
 
 class _Unpacked(io.RawIOBase):
-    """An archive as tarfile reads it. It fails where more than the headers of a file stands before
-    the next file.
+    """A decompressed tar stream that limits the size of the headers between two members.
+
+    Reading raises CorpusError if the limit is exceeded.
     """
 
     def __init__(self, stream: IO[bytes], path: Path) -> None:
@@ -111,19 +117,22 @@ class _Unpacked(io.RawIOBase):
         self._left_bytes = _HEADERS_MAX_BYTES
 
     def expect(self, member: tarfile.TarInfo) -> None:
-        """This file is next, and then headers."""
+        """Allow reading the content of this archive member and the headers of the next one."""
         self._left_bytes = member.size + _HEADERS_MAX_BYTES
 
     def read(self, size: int = -1, /) -> bytes:
         data = self._stream.read(size)
         self._left_bytes -= len(data)
         if self._left_bytes < 0:
-            raise CorpusError(f"{self._path} is damaged: it names a file with more than a megabyte")
+            raise CorpusError(f"{self._path} is corrupt: a tar header in it is larger than 1 MiB")
         return data
 
 
 def _read_archive(path: Path, max_bytes: int) -> Iterator[CorpusMessage]:
-    """The .eml members, streamed. Whole mbox files beside them hold mail that is split out too."""
+    """Yield the .eml members of a .tar.zst archive as it is streamed.
+
+    Members that are mbox files are skipped, because their messages are also present as .eml files.
+    """
     with (
         zstandard.open(path, "rb") as stream,
         tarfile.open(fileobj=(unpacked := _Unpacked(stream, path)), mode="r|") as archive,
@@ -132,7 +141,7 @@ def _read_archive(path: Path, max_bytes: int) -> Iterator[CorpusMessage]:
             unpacked.expect(member)
             if member.isfile() and member.name.endswith(MESSAGE_SUFFIX):
                 content = archive.extractfile(member)
-                assert content is not None  # it is a file
+                assert content is not None  # Only a member that is not a file has no content.
                 yield CorpusMessage(member.name, content.read(max_bytes + 1))
 
 
@@ -141,7 +150,7 @@ def _read_tree(folder: Path, _max_bytes: int) -> Iterator[CorpusMessage]:
 
 
 def _read_maildir(folder: Path, _max_bytes: int) -> Iterator[CorpusMessage]:
-    """Messages in new and cur, of this Maildir and of the folders below it (Maildir++)."""
+    """Yield the messages in new and cur of a Maildir and of its Maildir++ subfolders."""
     yield from _read_files(
         folder, (path for state in ("new", "cur") for path in folder.rglob(f"{state}/*"))
     )
@@ -155,7 +164,7 @@ def _read_files(folder: Path, paths: Iterator[Path]) -> Iterator[CorpusMessage]:
 
 
 def _read_mbox(path: Path, _max_bytes: int) -> Iterator[CorpusMessage]:
-    """Messages without their separator line, and without the empty line that ends each."""
+    """Yield the messages of an mbox file without their "From " line and trailing empty line."""
     with path.open("rb") as file:
         # The dialect mboxcl2 quotes nothing, so the reader leaves ">From " lines unchanged.
         messages = mbox.read(file, path.stat().st_size, Dialect.MBOXCL2)

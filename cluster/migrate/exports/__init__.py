@@ -1,1 +1,1 @@
-"""Writes the mail of an account as files that other programs open."""
+"""Exports the mail of an account to files that other mail software can open."""

@@ -1,4 +1,4 @@
-"""Brings a folder of files to what an account has; run again, it follows the account."""
+"""Exports an account to a directory. Running the export again applies only the changes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from mailraft.v1 import account_pb2, mailbox_pb2, message_pb2
 
 PAGE_SIZE = 1000
-# Bodies that are fetched at the same time.
+# These limit the message bodies that are fetched concurrently.
 AT_ONCE_MAX = 16
 AT_ONCE_MAX_BYTES = 32 * 1024 * 1024
 INBOX_ROLE = 1
@@ -37,27 +37,36 @@ _TARGETS: dict[Format, type[Target]] = {
 
 
 def open_target(folder: Path, format_: Format) -> Target:
-    """Raises SettingsError for a folder that holds something else."""
+    """Open a directory as the target of an export in the given format.
+
+    Raises SettingsError if the directory contains other files or an export in another format.
+    """
     return _TARGETS[format_](folder)
 
 
 @dataclass(slots=True)
 class Report:
-    """Each message that was found is exported now, was before, or is skipped. One that is in two
-    mailboxes counts twice.
+    """The counts and notes that an export reports.
+
+    Every message that was found is either exported by this run, was exported by an earlier run, or
+    is skipped. A message in two mailboxes counts twice.
     """
 
     found: int = 0
     exported: int = 0
-    before: int = 0  # by an earlier run
-    changed: int = 0  # of those before: by their flags or their mailbox' name
+    before: int = 0  # Messages that an earlier run exported.
+    changed: int = 0  # Previously exported messages whose flags or mailbox name changed.
     removed: int = 0
     skipped: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
 
 class Exporter:
-    """mailbox: its id, its path with slashes, or INBOX; empty: all."""
+    """Exports the messages of one account to an export target.
+
+    `mailbox` restricts the export to one mailbox, given by its ID, its slash-separated path or
+    INBOX. If it is empty, all mailboxes are exported.
+    """
 
     def __init__(
         self, client: AsyncClient, account: str, target: Target, mailbox: str = ""
@@ -67,7 +76,10 @@ class Exporter:
         self._report = Report()
 
     async def run(self) -> Report:
-        """Raises SettingsError if the target has the mail of another account."""
+        """Run the export and return its report.
+
+        Raises SettingsError if the target contains the mail of another account.
+        """
         try:
             await self._run()
         except OSError as error:
@@ -113,21 +125,24 @@ class Exporter:
                     await self._export(group)
                     bar.advance(len(group))
         subscribed = {paths[each.id] for each in mailboxes if each.subscribed}
-        if subscribed <= {(INBOX,)}:  # whatever serves the account has no use for it, and shows all
+        # The account does not use subscriptions, so list every mailbox.
+        if subscribed <= {(INBOX,)}:
             subscribed = set(paths.values())
         self._target.finish(sorted(subscribed), whole=not self._mailbox)
 
     async def _check_owner(self, account: account_pb2.Account) -> None:
-        """The target may have mail of this account alone."""
+        """Raise SettingsError if the export target contains mail of a different account."""
         folder = self._target.folder
         this = (account.account_id, account.created_time_ms)
         for each in self._target.before:
             if each.account and (each.account, each.account_created_ms) != this:
                 whose = f"account {each.account!r}"
                 if each.account == account.account_id:
-                    whose = f"an earlier {whose}, which was deleted or is in another cluster"
-                raise SettingsError(f"{folder} has the mail of {whose}", "name another folder")
-        # Release 0.3.0 and earlier ones did not tell whose it is.
+                    whose = f"an earlier {whose}, which was deleted or belongs to another cluster"
+                raise SettingsError(
+                    f"{folder} contains the mail of {whose}", "export to a different directory"
+                )
+        # Exports by version 0.3.0 and earlier did not record the account.
         unnamed = [each for each in self._target.before if not each.account][:PAGE_SIZE]
         if unnamed:
             ids = list({each.message_id for each in unnamed})
@@ -139,14 +154,14 @@ class Exporter:
                 if each.message_id in known
             ]
             if not same or not all(same):
-                what = f"{folder} has mail that account {account.account_id!r} does not have"
-                raise SettingsError(what, "name another folder")
-
-    # ---- what the account has
+                what = f"{folder} contains mail that is not in account {account.account_id!r}"
+                raise SettingsError(what, "export to a different directory")
 
     async def _messages(self) -> dict[str, message_pb2.Message]:
-        """All messages by id. What changed while the mailboxes were listed is looked at again, so
-        that one that was moved meanwhile is not missed.
+        """Return all messages of the account by ID.
+
+        Messages that changed during the listing are read again, so that a message that was moved
+        between mailboxes in the meantime is not missed.
         """
         from mailraft.client import ObjectType
 
@@ -171,7 +186,7 @@ class Exporter:
         return found
 
     async def _get(self, ids: list[str]) -> list[message_pb2.Message]:
-        """Those of them that exist."""
+        """Return the messages with the given IDs, omitting those that no longer exist."""
         found: list[message_pb2.Message] = []
         token = ""
         while ids:
@@ -182,8 +197,6 @@ class Exporter:
                 break
         return found
 
-    # ---- its bytes
-
     async def _export(self, group: list[Entry]) -> None:
         bodies = await asyncio.gather(*(self._fetch(each) for each in group))
         found = [(each, raw) for each, raw in zip(group, bodies, strict=True) if raw is not None]
@@ -191,7 +204,7 @@ class Exporter:
         self._report.exported += len(found)
 
     async def _fetch(self, entry: Entry) -> bytes | None:
-        """The bytes; None for what is gone meanwhile, or damaged."""
+        """Return the bytes of a message, or None if it has been deleted or is corrupt."""
         from mailraft.client import IntegrityError
 
         try:
@@ -239,7 +252,7 @@ def _entry(
 
 
 def _groups(entries: list[Entry]) -> Iterator[list[Entry]]:
-    """What is fetched at the same time."""
+    """Split index entries into batches whose message bodies are fetched concurrently."""
     group: list[Entry] = []
     size_bytes = 0
     for entry in entries:
