@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from mailraft.client import MailboxRole
-from mailraft.cluster.migrate.files import mailbox_paths
+from mailraft.client.paths import split_paths
 from mailraft.cluster.migrate.folders import INBOX, role_of
 from mailraft.cluster.migrate.imports.account import Account
 from mailraft.cluster.migrate.sources.source import Folder
@@ -61,7 +61,7 @@ class Mailboxes:
     async def look(self) -> None:
         """What the account has now."""
         found = await self._client.list_mailboxes(self._account.name)
-        paths = mailbox_paths(found)
+        paths = split_paths(found)
         self._there = {paths[each.id]: each for each in found}
         self._there[INBOX,] = next(each for each in found if each.role == INBOX_ROLE)
 
