@@ -25,17 +25,20 @@ RETRY_S: Final = 5.0
 
 
 class Watcher(Protocol):
-    """A connection that is logged in."""
+    """The interface through which a logged-in connection is notified about its account."""
 
     changed: asyncio.Event
-    """Is set whenever the account may have changed."""
+    """An event that is set whenever the watched account may have changed."""
 
     def account_deleted(self) -> None:
         """Close the connection, because its incarnation of the account no longer exists."""
 
 
 class Watching:
-    """One watch stream for all connections. Accounts are added and removed while it runs."""
+    """Watches the accounts of all connections of a gateway with a single watch stream.
+
+    Accounts are added to the stream and removed from it while it runs.
+    """
 
     def __init__(self, mail: AsyncClient) -> None:
         self._mail = mail
@@ -46,12 +49,15 @@ class Watching:
 
     @contextmanager
     def watch(self, account: str, incarnation: str, watcher: Watcher) -> Iterator[None]:
-        """Report the changes and the deletion of an account until the block ends."""
+        """Notify the watcher of changes to an account, and of its deletion, until the block
+        ends.
+        """
         incarnations = self._watchers.setdefault(account, {})
         incarnations.setdefault(incarnation, set()).add(watcher)
         self._accounts.add(account)
         self._task = self._task or asyncio.create_task(self._follow())
-        if len(incarnations) > 1:  # At most one of them exists.
+        # At most one incarnation of an account exists, so the others were deleted.
+        if len(incarnations) > 1:
             for each in incarnations:
                 self._verify(account, each)
         try:
@@ -70,7 +76,7 @@ class Watching:
                 async for event in self._mail.watch(self._accounts, types=[ObjectType.MAILBOX]):
                     self._dispatch(event)
             except MailraftError as error:
-                log.warning("the watch for new mail failed: %s", error)
+                log.warning("watching accounts for changes failed and will be retried: %s", error)
             await asyncio.sleep(RETRY_S)
             for account in self._watchers:
                 self._accounts.add(account)
@@ -110,7 +116,7 @@ class Watching:
             return
 
     async def close(self) -> None:
-        """Stop the watch."""
+        """Stop the watch stream and the pending checks for deleted accounts."""
         tasks = [*self._verifying.values(), *([self._task] if self._task else [])]
         for task in tasks:
             task.cancel()

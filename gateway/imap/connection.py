@@ -1,4 +1,4 @@
-"""One IMAP connection: its state and its command loop."""
+"""The state and the command loop of one IMAP connection."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Handler = Callable[["Connection", Any], Awaitable[str]]
-"""Runs a command and returns the text of its tagged OK."""
+"""A function that runs one IMAP command and returns the text of its tagged OK response."""
 
 # These commands read the changes of the mailbox before they respond, instead of afterwards.
 _READS = (c.Fetch, c.Search, c.Thread, c.Select)
@@ -50,7 +50,7 @@ _KEEPALIVE_S = 120.0
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """The state that all connections of a server share."""
+    """The clients, settings, caches and limits that all connections of an IMAP server share."""
 
     mail: AsyncClient
     logins: Logins
@@ -64,14 +64,17 @@ class Shared:
     per_address: ConnectionLimit
     unauthenticated: ConnectionLimit
     spools: SpoolBudget
-    # The keywords in use in each selected mailbox, by incarnation and mailbox.
+    # This holds the keywords in use in each selected mailbox, by account incarnation and mailbox.
     keywords: WeakValueDictionary[tuple[str, Key], set[str]] = field(
         default_factory=WeakValueDictionary
     )
 
 
 class Connection(MailboxSession):
-    """Reads and runs the commands of one client. `account` is empty before the login."""
+    """Reads and runs the commands of one IMAP client.
+
+    `account` is empty until the client has logged in.
+    """
 
     def __init__(
         self, shared: Shared, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -82,29 +85,31 @@ class Connection(MailboxSession):
         self.shared, self.settings = shared, shared.settings
         self.stream, self.reader = reader, CommandReader(reader)
         self.writer = writer
-        self.changed = asyncio.Event()  # Is set when the account may have changed.
+        self.changed = asyncio.Event()  # This event is set when the account may have changed.
         self.account, self.incarnation, self.failed_logins = "", "", 0
         self.ended = False
-        self.tag = ""  # The tag of the running command.
-        self.waiting = False  # Waiting for the client, with no response partly sent.
-        # Runs after the tagged response was sent, to start TLS or compression.
+        self.tag = ""  # This is the tag of the running command.
+        # This is true while the server waits for input and no response is partly sent.
+        self.waiting = False
+        # This callback runs after the tagged response was sent, to start TLS or compression.
         self.afterwards: Callable[[], Awaitable[None]] | None = None
         self._errors = 0
-        self._resources = ExitStack()  # Released when the connection ends.
+        self._resources = ExitStack()  # These are released when the connection ends.
         self._before_login = self._resources.enter_context(ExitStack())
         self._deleted = False
-        self._interrupt: asyncio.Timeout | None = None  # Expires to end a wait for the client.
-        self.spool = shared.spools.open()  # Holds the literals of the running APPEND.
+        # This timeout is made to expire in order to interrupt a wait for the client.
+        self._interrupt: asyncio.Timeout | None = None
+        self.spool = shared.spools.open()  # The spool holds the literals of the running APPEND.
         self._login_until_s = time.monotonic() + self.settings.login_timeout_s
 
     @property
     def encrypted(self) -> bool:
-        """Whether TLS is on."""
+        """Whether the connection is protected by TLS."""
         return self.writer.get_extra_info("ssl_object") is not None
 
     @property
     def utf8(self) -> bool:
-        """Whether the client has enabled UTF-8 in names and texts."""
+        """Whether the client has enabled UTF-8 strings, with IMAP4rev2 or UTF8=ACCEPT."""
         return bool(self.enabled & {"IMAP4REV2", "UTF8=ACCEPT"})
 
     @property
@@ -129,7 +134,10 @@ class Connection(MailboxSession):
         self._resources.enter_context(shared.watching.watch(account_id, incarnation, self))
 
     def account_deleted(self) -> None:
-        """End the connection with BYE: now if it is idle, or else after the running command."""
+        """Close the connection with BYE because its account was deleted.
+
+        An idle connection is closed at once, and any other after its running command.
+        """
         if self.waiting and not self._deleted and self._interrupt is not None:
             self._interrupt.reschedule(0)
         self._deleted = True
@@ -171,7 +179,7 @@ class Connection(MailboxSession):
             raise
 
     async def send_updates_until(self, client_input: Awaitable[T], idling: bool) -> T:
-        """Send updates as they occur, until the client's input is complete."""
+        """Send untagged updates as they occur until `client_input` completes; return its result."""
         done = asyncio.ensure_future(client_input)
         end_s = time.monotonic() + self.settings.idle_timeout_s
         try:
@@ -199,7 +207,8 @@ class Connection(MailboxSession):
             if done.cancel():
                 await asyncio.wait([done])
             if not done.cancelled():
-                done.exception()  # Retrieve it, or asyncio logs a disconnect as an error.
+                # The exception must be retrieved, or asyncio logs the disconnect as an error.
+                done.exception()
 
     async def _send_unsolicited(self, idling: bool) -> None:
         self.changed.clear()
@@ -247,7 +256,7 @@ class Connection(MailboxSession):
             pieces = await self._read()
             self.waiting = False
             if pieces == [b""]:
-                raise BadError("A command begins with a tag")
+                raise BadError("Missing or invalid command tag")
             tag = self.tag = parser.tag_of(pieces)
             command = await parser.parse_paced(pieces, self.utf8)
             del pieces  # Free the literals.
@@ -289,7 +298,7 @@ class Connection(MailboxSession):
 
     async def _do(self, command: c.Command) -> str:
         if not self.account and not isinstance(command, _BEFORE_LOGIN):
-            raise BadError("Log in first")
+            raise BadError("Command is not allowed before login")
         began_s = time.monotonic()
         if self.selected is not None:
             self.selected.sole_changes = ()
@@ -311,7 +320,8 @@ class Connection(MailboxSession):
             removes = isinstance(command, c.Expunge | c.Replace) or (
                 isinstance(command, c.Copy) and command.move
             )
-            if removes and "QRESYNC" in self.enabled:  # RFC 7162, 3.2.7 and RFC 6851, 4.4
+            # RFC 7162 section 3.2.7 and RFC 6851 section 4.4 require this response code.
+            if removes and "QRESYNC" in self.enabled:
                 text = f"[HIGHESTMODSEQ {self.selected.synchronized_modseq}] {text}"
         if not isinstance(command, c.Idle):
             took = self.shared.metrics.commands.labels(type(command).__name__)

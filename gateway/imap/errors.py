@@ -13,7 +13,10 @@ _UNPRINTABLE: Final = re.compile(r"[^ -~]")
 
 
 class ImapError(Exception):
-    """An error with an optional response code (RFC 5530), given without brackets."""
+    """The base class of errors that become a NO, BAD or BYE response.
+
+    `code` is an optional response code (RFC 5530), given without brackets.
+    """
 
     word = ""
 
@@ -22,7 +25,10 @@ class ImapError(Exception):
         self.text, self.code = text, code
 
     def response_text(self) -> str:
-        """Format the code and the text. Client input in them cannot change the response syntax."""
+        """Format the response code and the text of the error for an IMAP response line.
+
+        Both are sanitized, so that client input in them cannot change the syntax of the response.
+        """
         text = printable(" ".join(self.text[:_TEXT_MAX_CHARS].split())) or "Error"
         if text.endswith("}"):  # Clients would take "{5}" for the start of a literal.
             text += "."
@@ -32,19 +38,19 @@ class ImapError(Exception):
 
 
 class NoError(ImapError):
-    """The command failed."""
+    """An IMAP command failed, and gets a tagged NO response."""
 
     word = "NO"
 
 
 class BadError(ImapError):
-    """The command is malformed, or is not valid in this state."""
+    """An IMAP command is malformed or not valid in this state, and gets a BAD response."""
 
     word = "BAD"
 
 
 class ByeError(ImapError):
-    """The server closes the connection."""
+    """An error after which the IMAP server sends BYE and closes the connection."""
 
     word = "BYE"
 
@@ -68,8 +74,11 @@ _CODES: tuple[tuple[type[errors.MailraftError], str], ...] = (
 
 
 def of_store(error: errors.MailraftError) -> NoError:
-    """Translate an error of the store. Errors without a response code count as temporary."""
+    """Convert an error of the store to a NO response with the matching response code.
+
+    An error without a specific code is reported as temporary, with UNAVAILABLE.
+    """
     for kind, code in _CODES:
         if isinstance(error, kind):
             return NoError(" ".join(str(error).split()) or code, code)
-    return NoError("The mail store does not answer now: try again", "UNAVAILABLE")
+    return NoError("The mail store is temporarily unavailable; try again later", "UNAVAILABLE")

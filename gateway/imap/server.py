@@ -1,4 +1,4 @@
-"""Connections come here, from whoever listens."""
+"""The IMAP server, which serves the connections that a listener has accepted."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from mailraft.gateway.imap.settings import ImapSettings
 
 
 class ImapServer:
-    """Serves the mail of accounts. It stores nothing: any number may run beside each other."""
+    """Serves the accounts of a mail store over IMAP.
+
+    The server keeps no persistent state, so any number of servers can run for one cluster.
+    """
 
     def __init__(
         self,
@@ -50,12 +53,12 @@ class ImapServer:
         )
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection, until either side ends it."""
+        """Serve one IMAP connection until the client or the server closes it."""
         connection = Connection(self._shared, reader, writer)
-        # The client may go at any time: that is how most connections end.
+        # Most connections end because the client disconnects, which is not an error.
         with suppress(EOFError, OSError):
-            await connection.run(f"[CAPABILITY {capabilities(connection)}] mailraft is ready")
+            await connection.run(f"[CAPABILITY {capabilities(connection)}] mailraft ready")
 
     async def close(self) -> None:
-        """After the last connection."""
+        """Stop watching the store for changes. Call this after the last connection has ended."""
         await self._shared.watching.close()

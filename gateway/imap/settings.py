@@ -1,4 +1,4 @@
-"""What a server may be told, and the limits of a connection."""
+"""The settings of the IMAP server, and the fixed limits of a connection."""
 
 from __future__ import annotations
 
@@ -7,14 +7,19 @@ from dataclasses import dataclass
 
 from mailraft.wire import limits
 
-LINE_MAX_BYTES = 64 * 1024  # of a command without its literals; RFC 7162 wants 8,192 at least
-LITERALS_MAX_BYTES = 256 * 1024  # of all literals of a command but APPEND
-BEFORE_LOGIN_MAX_BYTES = 34 * 1024  # of a line, and of all literals: ID may be so long
-APPENDED_MAX_BYTES = 2 * limits.UPLOAD_MAX_BYTES  # of all messages of one APPEND
+# This limits a command without its literals. RFC 7162 recommends at least 8,192 bytes.
+LINE_MAX_BYTES = 64 * 1024
+# This limits the total size of the literals of a command other than APPEND and REPLACE.
+LITERALS_MAX_BYTES = 256 * 1024
+# Before login, this limits both a line and its literals. It is enough for the largest ID command.
+BEFORE_LOGIN_MAX_BYTES = 34 * 1024
+# These limit the total size and the number of the messages in one APPEND command.
+APPENDED_MAX_BYTES = 2 * limits.UPLOAD_MAX_BYTES
 APPENDED_MAX = 256
-ERRORS_MAX = 20  # in a row, then the connection ends
-LOGINS_MAX = 5  # that fail, likewise
-CACHE_BYTES = 128 * 1024 * 1024  # of the indexes of all mailboxes
+ERRORS_MAX = 20  # The connection is closed after more consecutive invalid commands than this.
+LOGINS_MAX = 5  # The connection is closed after this many failed logins.
+# This is the default memory limit for the cached indexes of all mailboxes.
+CACHE_BYTES = 128 * 1024 * 1024
 # A desktop client opens a connection for each mailbox that it watches, on each device.
 CONNECTIONS_PER_USER_MAX = 200
 # All users of a webmail server, or of an office behind NAT, share one address.
@@ -23,8 +28,12 @@ CONNECTIONS_PER_ADDRESS_MAX = 5_000
 
 @dataclass(frozen=True, slots=True)
 class ImapSettings:
-    """tls: for STARTTLS, None for none. plain_login: passwords may come without TLS. The times end
-    connections that say nothing, before and after the login (RFC 9051 section 5.4).
+    """The settings of an IMAP server.
+
+    `tls` is the context for STARTTLS, or None to not offer STARTTLS. `plain_login` allows passwords
+    on connections without TLS. `login_timeout_s` limits the time until a client has logged in, and
+    `idle_timeout_s` closes an inactive connection after that (RFC 9051 section 5.4).
+    `write_timeout_s` closes a connection whose client has stopped reading.
     """
 
     tls: ssl.SSLContext | None = None

@@ -20,17 +20,17 @@ from mailraft.gateway.imap.search.updates import Updates
 
 
 class Notifier(Protocol):
-    """Sends the events that a client has requested with NOTIFY."""
+    """The interface of the object that sends the events a client has requested with NOTIFY."""
 
     async def send_events(self, idling: bool) -> None:
-        """Send the events that occurred since the last call."""
+        """Send the NOTIFY events that have occurred since the previous call."""
 
     async def send_new_messages(self, arrived: uids.Ranges) -> None:
         """Send the requested data of messages that arrived in the selected mailbox."""
 
 
 class MailboxSession:
-    """The part of a connection that concerns its selected mailbox."""
+    """The base class of an IMAP connection, which tracks and reports its selected mailbox."""
 
     def __init__(self, mail: AsyncClient, out: Output, recent: Recent) -> None:
         self.mail, self.out, self.recent = mail, out, recent
@@ -52,11 +52,11 @@ class MailboxSession:
     def mailbox(self) -> Selected:
         """Return the selected mailbox. Raises BadError if there is none."""
         if self.selected is None:
-            raise BadError("Select a mailbox first")
+            raise BadError("No mailbox selected")
         return self.selected
 
     def writable(self) -> Selected:
-        """Return the selected mailbox. Raises NoError if it is read-only."""
+        """Return the selected mailbox for a write. Raises NoError if the mailbox is read-only."""
         selected = self.mailbox()
         if selected.read_only:
             raise NoError("Mailbox is read-only", "READ-ONLY")
@@ -163,8 +163,10 @@ class MailboxSession:
                 self.send_highest_modseq()
 
     def send_highest_modseq(self) -> None:
-        """Send the MODSEQ up to which the client has received all changes."""
-        self.out.untagged(f"OK [HIGHESTMODSEQ {self.mailbox().synchronized_modseq}] Highest")
+        """Send HIGHESTMODSEQ with the MODSEQ up to which the client has received all changes."""
+        self.out.untagged(
+            f"OK [HIGHESTMODSEQ {self.mailbox().synchronized_modseq}] Highest mod-sequence"
+        )
 
     def send_recent(self, arrived: uids.Ranges) -> None:
         """Claim the new messages that no other session has seen, and send RECENT (IMAP4rev1)."""
@@ -230,7 +232,10 @@ class MailboxSession:
         self.send_new_keywords(keywords)
 
     def send_new_keywords(self, told: Iterable[str]) -> None:
-        """Send FLAGS before the first use of a keyword (RFC 9051 section 7.3.5)."""
+        """Send a FLAGS response if the given flags include a keyword that is new to the client.
+
+        A keyword must be announced before its first use (RFC 9051 section 7.3.5).
+        """
         selected = self.mailbox()
         new = flags.own(told) - selected.keywords
         # Each announcement repeats all keywords, so without a limit the cost would be quadratic.
@@ -240,7 +245,7 @@ class MailboxSession:
             self.send_all_flags()
 
     def send_all_flags(self) -> None:
-        """Send FLAGS and PERMANENTFLAGS."""
+        """Send the FLAGS and PERMANENTFLAGS responses for the selected mailbox."""
         selected = self.mailbox()
         keywords = self.spellings.spell(sorted(selected.keywords))
         known = " ".join([*flags.SYSTEM.values(), flags.DELETED, *keywords])

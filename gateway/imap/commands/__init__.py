@@ -1,4 +1,4 @@
-"""What each command does: a function a command, by subject."""
+"""The handlers of the IMAP commands: one function per command, grouped by subject."""
 
 from __future__ import annotations
 

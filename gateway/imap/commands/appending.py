@@ -1,4 +1,4 @@
-"""APPEND (RFC 9051 section 6.3.12), MULTIAPPEND (RFC 3502) and REPLACE (RFC 8508)."""
+"""The commands APPEND (RFC 9051 section 6.3.12, RFC 3502) and REPLACE (RFC 8508)."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ from mailraft.wire import limits
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection, Handler
 
-INLINE_MAX_BYTES: Final = 3 * 1024 * 1024  # of all messages in one call; the others are uploaded
-UPLOADS_MAX: Final = 100  # the store keeps no more for an account until messages refer to them
+# This limits the total size of the messages in one request. Further messages are uploaded first.
+INLINE_MAX_BYTES: Final = 3 * 1024 * 1024
+# The store keeps at most this many uploads per account that no message refers to yet.
+UPLOADS_MAX: Final = 100
 
 
 async def _read_contents(connection: Connection, command: c.Append) -> list[SpooledMessage]:
@@ -37,7 +39,7 @@ async def _read_contents(connection: Connection, command: c.Append) -> list[Spoo
             if message.binary:
                 content = await encode_binary_parts(content, spool)
         except SpoolFullError as error:
-            raise NoError(f"Try again later: {error}", "UNAVAILABLE") from None
+            raise NoError(f"Temporary failure, try again later: {error}", "UNAVAILABLE") from None
         check_size(len(content), max_bytes)
         if not content:
             raise NoError("Cannot append an empty message", "CANNOT")
@@ -47,14 +49,18 @@ async def _read_contents(connection: Connection, command: c.Append) -> list[Spoo
 
 
 def _choose_uploads(sizes: Sequence[int]) -> set[int]:
-    """Return the positions of the messages that do not fit in the call, as few as possible."""
+    """Return the indexes of the messages that must be uploaded before the append request.
+
+    The smallest messages are sent inline, so that as few uploads as possible are needed. Raises
+    NoError if more than UPLOADS_MAX are needed.
+    """
     uploads, inline_bytes = set(), 0
     for position in sorted(range(len(sizes)), key=sizes.__getitem__):
         inline_bytes += sizes[position]
         if inline_bytes > INLINE_MAX_BYTES or sizes[position] > limits.UPLOAD_ABOVE_BYTES:
             uploads.add(position)
     if len(uploads) > UPLOADS_MAX:
-        raise NoError("Too many large messages in one command: append fewer at a time", "LIMIT")
+        raise NoError("Too many large messages in one command; append fewer at a time", "LIMIT")
     return uploads
 
 
@@ -64,11 +70,15 @@ async def _store(
     messages: Sequence[NewMessage],
     contents: Sequence[SpooledMessage],
 ) -> Sequence[delivery_pb2.AppendedMessage]:
-    """Append all of the messages or none. `messages` has everything but their contents."""
+    """Append messages atomically to the target mailbox, uploading the large ones first.
+
+    `messages` holds the flags and the date of each message, and `contents` holds its bytes.
+    """
     mail, account, budget = connection.mail, connection.account, connection.shared.spools
     uploads = _choose_uploads([len(content) for content in contents])
     if len(uploads) > 1:
-        # The store checks each upload alone, and keeps those of a failed command for a day.
+        # The store checks the quota for each upload separately, and keeps the uploads of a failed
+        # command for a day.
         state = await mail.get_account(account, consistency=Consistency.LINEARIZABLE)
         if 0 < state.quota.max_bytes < state.usage.bytes + sum(map(len, contents)):
             raise NoError("Quota exceeded", "OVERQUOTA")
@@ -97,7 +107,7 @@ async def _append(connection: Connection, command: c.Append) -> str:
 
 def _format_append_result(appended: common_pb2.UidSet) -> str:
     numbers = uids.written(uids.paired(appended.ranges))
-    return f"[APPENDUID {appended.uid_validity} {numbers}] Appended"
+    return f"[APPENDUID {appended.uid_validity} {numbers}] APPEND completed"
 
 
 async def _append_messages(connection: Connection, command: c.Append) -> common_pb2.UidSet:
@@ -106,7 +116,7 @@ async def _append_messages(connection: Connection, command: c.Append) -> common_
     if len(command.messages) > APPENDED_MAX:
         raise NoError(f"Too many messages in one command: the limit is {APPENDED_MAX}", "LIMIT")
     target = command.mailbox
-    if target != folders.INBOX:  # the store finds the INBOX by its role
+    if target != folders.INBOX:  # The store finds INBOX by its role, so no lookup is needed.
         target = (await folders.find(mail, account, target, "TRYCREATE")).id
     messages = []
     async for each in paced(command.messages):
@@ -136,7 +146,10 @@ async def _append_messages(connection: Connection, command: c.Append) -> common_
 
 
 async def _replace(connection: Connection, command: c.Replace) -> str:
-    """Append the new message before the old one is expunged, so that a failure loses neither."""
+    """Run REPLACE: append the new message, and then expunge the old one.
+
+    In this order, a failure cannot lose both messages.
+    """
     mail, account, selected = connection.mail, connection.account, connection.writable()
     ranges = selected.find(command.numbers)
     if uids.count(ranges) > 1:
@@ -149,7 +162,8 @@ async def _replace(connection: Connection, command: c.Replace) -> str:
     if not page.messages:
         raise NoError("The message to replace has been expunged", "EXPUNGEISSUED")
     appended = await _append_messages(connection, command.by)
-    selected.sole_changes = ()  # the expunge is a further change
+    # The expunge is a further change, so the updates must be read from the store.
+    selected.sole_changes = ()
     await expunge_originals(connection, uid_set, appended)
     connection.out.untagged("OK ", _format_append_result(appended))
     return "Replaced"

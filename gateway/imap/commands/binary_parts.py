@@ -20,7 +20,7 @@ from mailraft.gateway.common.spool import Extent, Spool, SpooledMessage
 DEPTH_MAX: Final = 20
 PARTS_MAX: Final = 1_000
 HEADER_MAX_BYTES: Final = 64 * 1024
-_CHUNK_BYTES: Final = 57 * 2_048  # 57 bytes make one line of base64
+_CHUNK_BYTES: Final = 57 * 2_048  # One line of base64 encodes 57 bytes.
 _DELIMITER_MAX_BYTES: Final = 512
 _HEADER_END = re.compile(rb"(?:\A|\n)\r?\n")
 _FLAGS = re.IGNORECASE | re.MULTILINE
@@ -31,7 +31,11 @@ _BOUNDARY = re.compile(rb';\s*+boundary\s*+=\s*+(?:"([^"]{1,200})"|([^\s;"]{1,20
 
 @dataclass(frozen=True, slots=True)
 class _BinaryPart:
-    """A part to encode. `label` replaces a range of its header, and names the new encoding."""
+    """The offsets of a MIME part that must be encoded in base64.
+
+    `label` names the new transfer encoding, and replaces the header bytes from `label_start` to
+    `label_end`.
+    """
 
     label: bytes
     label_start: int
@@ -41,7 +45,10 @@ class _BinaryPart:
 
 
 async def encode_binary_parts(message: SpooledMessage, spool: Spool) -> SpooledMessage:
-    """Return the message with its binary parts in base64. Raises SpoolFullError."""
+    """Return the message with its binary parts encoded in base64.
+
+    The encoded data is written to the spool. Raises SpoolFullError if the spool has no capacity.
+    """
     finder, pacer = _Finder(message), Pacer()
     await finder.visit(0, len(message), 0)
     segments: list[bytes | Extent] = []
@@ -61,7 +68,7 @@ async def encode_binary_parts(message: SpooledMessage, spool: Spool) -> SpooledM
 
 
 class _Finder:
-    """Walks the MIME tree of a message without holding more than a chunk of it in memory."""
+    """Finds the binary parts of a message, with at most one chunk of the message in memory."""
 
     def __init__(self, message: SpooledMessage) -> None:
         self.found: list[_BinaryPart] = []
@@ -95,7 +102,7 @@ class _Finder:
         if encoding not in (b"7bit", b"8bit", b"binary"):
             return
         if field and _ENCODING.search(header, field.end()):
-            return  # clients disagree about which of two fields counts
+            return  # Mail clients disagree about which of two such fields applies.
         if not await self._needs_encoding(body_start, end, has_lines=encoding != b"binary"):
             return
         if field:
@@ -130,7 +137,7 @@ class _Finder:
             yield child_start, end
 
     async def _needs_encoding(self, start: int, end: int, has_lines: bool) -> bool:
-        """Return whether a body has a NUL or, unless it is made of lines, a bare CR or LF."""
+        """Return whether a part's body has a NUL, or has a bare CR or LF and is not text lines."""
         pairs = line_ends = 0
         for offset in range(start, end, _CHUNK_BYTES):
             chunk = self._message.read(offset, min(_CHUNK_BYTES + 1, end - offset))

@@ -1,4 +1,4 @@
-"""CATENATE (RFC 4469): builds a message from text and from parts that URLs name (RFC 5092)."""
+"""CATENATE (RFC 4469), which builds a message from text and from IMAP URLs (RFC 5092)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from mailraft.v1 import common_pb2, mailbox_pb2
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Connection
 
-# A URL without a mailbox is relative to the selected one.
+# A URL without a mailbox name refers to the selected mailbox.
 _URL = re.compile(
     r"(?:/(?P<mailbox>[^;]+?)(?:;uidvalidity=(?P<validity>\d{1,10}))?/)?"
     r";uid=(?P<uid>\d{1,10})(?:/;section=(?P<section>[^;/]+))?"
@@ -30,15 +30,17 @@ _URL = re.compile(
     re.IGNORECASE | re.ASCII,
 )
 _HEADER_MAX_BYTES = 2 * 1024 * 1024
-_SAFE_URL = re.compile(r"[ !#-\[^-~]{1,1000}")  # fits between the quotes of a response code
+# Such a URL can be echoed between the quotes of a response code.
+_SAFE_URL = re.compile(r"[ !#-\[^-~]{1,1000}")
 
 
 async def assemble(
     connection: Connection, message: c.Appended, spool: Spool, max_bytes: int
 ) -> SpooledMessage:
-    """Return the content of a message. What its URLs name is copied to the spool.
+    """Join the text and the URL parts of an appended message into its content.
 
-    Raises NoError if a URL names nothing, or if the message would exceed max_bytes.
+    The data that each URL refers to is copied to the spool. Raises NoError if a URL cannot be
+    resolved, or if the message would exceed max_bytes.
     """
     segments: list[Piece] = []
     left = max_bytes
@@ -55,7 +57,7 @@ async def assemble(
 
 
 def check_size(size_bytes: int, max_bytes: int) -> None:
-    """Raise the error that RFC 4469 and RFC 7889 require for a message that is too large."""
+    """Raise NoError with the code TOOBIG if a message exceeds max_bytes (RFC 4469, RFC 7889)."""
     if size_bytes > max_bytes:
         raise NoError("Message is too large", "TOOBIG")
 
@@ -67,7 +69,7 @@ async def _copy_url(connection: Connection, url: str, spool: Spool, max_bytes: i
         if found and source and await _copy_section(*source, found, spool, max_bytes):
             return
     shown = url if _SAFE_URL.fullmatch(url) else ""
-    raise NoError("URL does not name a message or a part of one", f'BADURL "{shown}"')
+    raise NoError("URL does not refer to an existing message or message part", f'BADURL "{shown}"')
 
 
 async def _resolve(connection: Connection, url: re.Match[str]) -> tuple[Content, Section] | None:
@@ -102,7 +104,10 @@ async def _find_mailbox(connection: Connection, encoded: str | None) -> mailbox_
 async def _copy_section(
     content: Content, section: Section, url: re.Match[str], spool: Spool, max_bytes: int
 ) -> bool:
-    """Return whether the section exists."""
+    """Copy the message section that a URL refers to into the spool.
+
+    Return False if the message has no such section.
+    """
     place = await content.place(section)
     if place is None:
         return False

@@ -1,4 +1,4 @@
-"""STORE and EXPUNGE, which change the messages of the selected mailbox."""
+"""The commands STORE and EXPUNGE, which change the messages of the selected mailbox."""
 
 from __future__ import annotations
 
@@ -90,7 +90,10 @@ async def _send_flags(
 
 
 async def _expunge(connection: Connection, command: c.Expunge) -> str:
-    """The EXPUNGE responses follow with the other updates, after this handler."""
+    """Run EXPUNGE or UID EXPUNGE.
+
+    The EXPUNGE responses are sent after this handler, with the other untagged updates.
+    """
     selected = connection.writable()
     ranges = selected.map.ranges if command.uids is None else selected.find(command.uids)
     await expunge_deleted(connection, ranges)
@@ -98,12 +101,13 @@ async def _expunge(connection: Connection, command: c.Expunge) -> str:
 
 
 async def expunge_deleted(connection: Connection, ranges: uids.Ranges) -> None:
-    r"""Expunge those of the messages that have the \Deleted flag, whichever session set it."""
+    r"""Expunge the messages in the UID ranges that have the \Deleted flag, set by any session."""
     selected, mail, account = connection.mailbox(), connection.mail, connection.account
     mailbox = await mail.get_mailbox(
         account, selected.mailbox_id, consistency=Consistency.LINEARIZABLE
     )
-    # Users mostly delete recent mail, so search from the end until all are found.
+    # Users mostly delete recent mail, so the search starts at the end of the mailbox and stops when
+    # all deleted messages are found.
     left, end, step = mailbox.deleted_messages, uids.count(ranges), _FIRST_SEARCH_MESSAGES
     while left > 0 and end > 0:
         among = uids.cut(ranges, max(1, end - step + 1), end)
@@ -111,7 +115,8 @@ async def expunge_deleted(connection: Connection, ranges: uids.Ranges) -> None:
         for uid_set in selected.write_batches(deleted):
             await once(mail.expunge_messages, account, uid_set, only_deleted=True)
         left, end, step = left - uids.count(deleted), end - step, step * 4
-        if left <= 0 < end:  # some of those may have got the flag after they were counted
+        # Some of the expunged messages may have been flagged after the count was read.
+        if left <= 0 < end:
             left = (await mail.get_mailbox(account, selected.mailbox_id)).deleted_messages
 
 

@@ -1,4 +1,4 @@
-"""COPY and MOVE (RFC 9051 sections 6.4.7 and 6.4.8, RFC 4315, RFC 6851)."""
+"""The commands COPY and MOVE (RFC 9051 sections 6.4.7 and 6.4.8, RFC 4315, RFC 6851)."""
 
 from __future__ import annotations
 
@@ -23,14 +23,20 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Transfer:
-    """The progress of one command: the target UID of each source UID, in source order."""
+    """The progress of one COPY or MOVE command.
+
+    `new_uids` maps each source UID to its UID in the target mailbox, in source order.
+    """
 
     connection: Connection
     target: mailbox_pb2.Mailbox
     new_uids: dict[int, int] = field(default_factory=dict)
 
     def response_code(self) -> str:
-        """Format COPYUID. Its two sets correspond by position, so neither may be sorted alone."""
+        """Format the COPYUID response code for the messages that were transferred so far.
+
+        The source and target sets correspond by position, so they must not be sorted independently.
+        """
         sources = uids.written(uids.runs(self.new_uids))
         targets = uids.written(uids.runs(self.new_uids.values()))
         return f"[COPYUID {self.target.uid_validity} {sources} {targets}]"
@@ -71,7 +77,7 @@ class _Transfer:
             await once(mail.modify_keywords, account, self._in_target(held), deleted=False)
 
     async def roll_back(self) -> None:
-        """Remove the copies, because a failed COPY must leave the target as it was."""
+        """Expunge the copies made so far, because a failed COPY must leave the target unchanged."""
         mail, account = self.connection.mail, self.connection.account
         copies = uids.of(self.new_uids.values())
         try:
@@ -80,7 +86,9 @@ class _Transfer:
         except errors.NotFoundError:
             pass  # The copies were deleted with their mailbox.
         except MailraftError as error:
-            log.warning("a failed COPY of account %s left copies behind: %s", account, error)
+            log.warning(
+                "a failed COPY in account %s left copies in the target mailbox: %s", account, error
+            )
 
     def _in_target(self, ranges: uids.Ranges) -> common_pb2.UidSet:
         return common_pb2.UidSet(
@@ -137,13 +145,15 @@ async def _copy(transfer: _Transfer, ranges: uids.Ranges, by_uid: bool) -> str:
             await transfer.copy(batch)
         # UID COPY ignores UIDs that do not exist; COPY is all or nothing (RFC 2180 section 4.4).
         if not by_uid and len(transfer.new_uids) < uids.count(ranges):
-            raise NoError("Some of the messages were expunged", "EXPUNGEISSUED")
+            raise NoError("Some of the requested messages no longer exist", "EXPUNGEISSUED")
     except (MailraftError, NoError):
         await transfer.roll_back()
         with suppress(MailraftError):  # The expunges let the client correct its command.
             await transfer.connection.send_updates(expunges=True)
         raise
-    return f"{transfer.response_code()} Copied" if transfer.new_uids else "No messages to copy"
+    return (
+        f"{transfer.response_code()} COPY completed" if transfer.new_uids else "No messages to copy"
+    )
 
 
 async def _move(transfer: _Transfer, ranges: uids.Ranges) -> str:

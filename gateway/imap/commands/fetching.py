@@ -1,4 +1,4 @@
-"""FETCH: messages as they are asked for, sent while they are read (RFC 9051 section 6.4.5)."""
+"""The FETCH command, which streams messages as it reads them (RFC 9051 section 6.4.5)."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ class _Sender:
         self._selected = connection.mailbox()
         self._record_names = [each.name for each in items if each.name in values.OF_RECORD]
         others = [each for each in items if each.name not in values.OF_RECORD]
-        others.sort(key=lambda each: each.section is not None)  # literals last
+        others.sort(key=lambda each: each.section is not None)  # Literals are sent last.
         cache = _CHECKPOINT_CACHES.setdefault(connection.shared.mail, CheckpointCache())
         self._content_items = ContentItems(others, cache)
         self._decodes = any(each.name.startswith("BINARY") for each in others)
@@ -141,7 +141,8 @@ class _Sender:
         total_bytes = 0
         for message in page:
             size = message.size_bytes
-            if not self._seen and not self._decodes:  # otherwise a large message delays the others
+            # In the other cases, a large message would delay the rest of its batch.
+            if not self._seen and not self._decodes:
                 size = min(size, WHOLE_BYTES)
             size += min(size * len(self._content_items.items), HELD_MAX_BYTES)
             if batch and (len(batch) == AT_ONCE or total_bytes + size > _BATCH_BYTES):
@@ -180,7 +181,7 @@ class _Sender:
         self, message: message_pb2.Message, content_values: Sequence[Value]
     ) -> None:
         uid = self._selected.membership(message).uid
-        # New keywords are announced by responses of their own, so this must precede the line.
+        # Formatting flags may send a FLAGS response, which must precede this FETCH response.
         old_flags = self._format(message, ["FLAGS", "MODSEQ"])
         new_flags = self._format(_with_seen(message), ["FLAGS"])
         names = dict.fromkeys(["UID", *self._record_names])
@@ -194,11 +195,15 @@ class _Sender:
         if change is not None and self._is_expected(change, message):
             self._out.raw(b" %b MODSEQ (%d))\r\n" % (new_flags, change.modseq))
             self._selected.told[uid] = change.modseq
-        else:  # another client changed the flags meanwhile; an untagged update reports them
+        else:  # Another client changed the flags in the meantime. An untagged update reports them.
             self._out.raw(b" %b)\r\n" % old_flags)
 
     async def _store_announced(self, messages: Sequence[message_pb2.Message]) -> None:
-        """Store the Seen flag that the responses have shown, or take it back if that fails."""
+        """Store the Seen flag of messages whose FETCH responses have already included it.
+
+        If the write fails, send the previous flags again to correct the client, and raise the
+        error.
+        """
         by_uid = {self._selected.membership(each).uid: each for each in messages}
         try:
             changes = await self._store_seen(list(by_uid))
@@ -232,7 +237,7 @@ class _Sender:
         return same_keywords and change.deleted == self._selected.membership(before).deleted
 
     def _format(self, message: message_pb2.Message, names: Sequence[str]) -> bytes:
-        """Format the items that come from the record of a message."""
+        """Format the named FETCH items, whose values come from the metadata of the message."""
         membership = self._selected.membership(message)
         found = {name: values.OF_RECORD[name](message, membership) for name in names}
         if "FLAGS" in found:
@@ -244,7 +249,7 @@ class _Sender:
     async def _begin(
         self, message: message_pb2.Message, names: Sequence[str], content_values: Sequence[Value]
     ) -> None:
-        """Write a response up to its closing parenthesis."""
+        """Write the FETCH response for a message, except for its closing parenthesis."""
         out, record_items = self._out, self._format(message, names)
         number = self._selected.map.number(self._selected.membership(message).uid)
         out.raw(b"* %d FETCH (%b" % (number, record_items))
@@ -262,7 +267,10 @@ class _Sender:
                     await out.drain()
             except errors.MailraftError as error:
                 # The client waits for the rest of the literal, so no response can report this.
-                log.warning("closing a connection in the middle of a FETCH: %s", error.name)
+                log.warning(
+                    "closing a connection because reading a message failed during FETCH: %s",
+                    error.name,
+                )
                 raise ConnectionAbortedError from error
 
 

@@ -1,4 +1,4 @@
-"""IDLE: the server sends changes as they occur (RFC 9051 section 6.3.13)."""
+"""The IDLE command, which sends mailbox changes as they occur (RFC 9051 section 6.3.13)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def _idle(connection: Connection, _: c.Idle) -> str:
     connection.changed.set()
     line = await connection.send_updates_until(connection.reader.line(_LINE_MAX_BYTES), idling=True)
     if line.strip().upper() != b"DONE":
-        raise BadError("Expected DONE")
+        raise BadError("Expected DONE to end IDLE")
     return "IDLE completed"
 
 

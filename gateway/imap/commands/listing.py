@@ -1,4 +1,4 @@
-"""LIST and LSUB (RFC 9051 section 6.3.9, RFC 5258, RFC 5819, RFC 6154)."""
+"""The commands LIST and LSUB (RFC 9051 section 6.3.9, RFC 5258, RFC 5819, RFC 6154)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def matcher(reference: str, patterns: tuple[str, ...]) -> Patterns:
-    """Compile the patterns. An empty one matches nothing (RFC 5258 section 3)."""
+    """Compile the mailbox patterns of LIST or LSUB, ignoring empty ones (RFC 5258 section 3)."""
     return Patterns(reference, [each for each in patterns if each])
 
 
@@ -37,7 +37,7 @@ async def _list(connection: Connection, command: c.ListMailboxes) -> str:
     found = await folders.read(connection.mail, connection.account)
     selected = _select(command, found)
     listed = {path async for path in paced(selected) if patterns.match(path)}
-    # A superior stands in for the selected names that the patterns do not reach.
+    # A superior name is listed in place of the selected names that the patterns do not match.
     superiors = await _superiors(selected - listed)
     if command.old and not command.patterns[0].endswith("%"):
         superiors = set()  # RFC 3501 section 6.3.9 makes this exception only for "%".
@@ -68,7 +68,7 @@ async def _list(connection: Connection, command: c.ListMailboxes) -> str:
 
 
 def _select(command: c.ListMailboxes, found: Folders) -> set[str]:
-    """Return the names that satisfy all selection options."""
+    """Return the mailbox names that satisfy all selection options of a LIST command."""
     selected = found.subscribed if "SUBSCRIBED" in command.selection else set(found.by_path)
     if "SPECIAL-USE" in command.selection:
         with_role = found.path_by_role.values()

@@ -1,4 +1,4 @@
-"""CREATE, DELETE, RENAME, SUBSCRIBE, UNSUBSCRIBE, NAMESPACE and STATUS."""
+"""The commands CREATE, DELETE, RENAME, SUBSCRIBE, UNSUBSCRIBE, NAMESPACE and STATUS."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def _rename(connection: Connection, command: c.Rename) -> str:
     if folders.is_inbox(mailbox):
         return await _empty_inbox(connection, mailbox, target)
     if _is_within(target, names.normalize(source)):
-        raise NoError("A mailbox cannot be moved below itself", "CANNOT")
+        raise NoError("Cannot rename a mailbox to a name below itself", "CANNOT")
     parent_id = await folders.ensure_exists(mail, account, found, names.parent(target))
     name = target.rpartition(SEPARATOR)[2]
     await once(mail.update_mailbox, account, mailbox.id, name=name, parent_id=parent_id)

@@ -1,4 +1,4 @@
-"""NOTIFY: events of any mailbox, sent between commands (RFC 5465)."""
+"""The NOTIFY command, which sends events of any mailbox between commands (RFC 5465)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ class _EventFilter:
         self._groups = [(group, frozenset(map(current.resolve, group.names))) for group in groups]
 
     def events(self, path: str, subscribed: bool) -> frozenset[str]:
-        """Return the events of all matching groups, up to the first one that specifies NONE."""
+        """Return the events requested for a mailbox by all matching event groups.
+
+        Groups after the first matching one that specifies NONE are ignored.
+        """
         lineage = list(accumulate(path.split(SEPARATOR), lambda a, b: a + SEPARATOR + b))
         events: frozenset[str] = frozenset()
         for group, names in self._groups:
@@ -53,7 +56,7 @@ class _EventFilter:
 
 
 class _Notifier:
-    """Compares all mailboxes with their previous state whenever the account has changed."""
+    """Sends NOTIFY events by comparing all mailboxes of an account with their previous state."""
 
     def __init__(
         self, connection: Connection, groups: tuple[c.EventGroup, ...], current: folders.Folders
@@ -87,7 +90,7 @@ class _Notifier:
             await send_new_message_data(self._connection, self._selected_group.items, arrived)
 
     async def _send_name_events(self, before: folders.Folders) -> None:
-        """Report created, deleted and renamed mailboxes (section 5.4)."""
+        """Send LIST responses for created, deleted and renamed mailboxes (RFC 5465 section 5.4)."""
         old_paths = {it.id: path async for path, it in paced(before.by_path.items())}
         new_paths = {it.id: path async for path, it in paced(self._folders.by_path.items())}
         parents: dict[str, None] = {}
@@ -114,13 +117,15 @@ class _Notifier:
                 )
 
     async def _send_subscription_events(self, before: folders.Folders) -> None:
-        """Report names that were subscribed or unsubscribed (section 5.5)."""
+        """Send LIST responses for names whose subscription has changed (RFC 5465 section 5.5)."""
         async for path in paced(sorted(before.subscribed ^ self._folders.subscribed)):
             if "SUBSCRIPTIONCHANGE" in self._filter.events(path, subscribed=True):
                 await self._send_list(path)
 
     async def _send_message_events(self, before: folders.Folders) -> None:
-        """Report changes of the messages in mailboxes that are not selected (sections 5.1-5.3)."""
+        """Send STATUS for the changed mailboxes that are not selected (RFC 5465 sections
+        5.1-5.3).
+        """
         previous = {it.id: it async for it in paced(before.by_path.values())}
         async for path, now in paced(self._folders.by_path.items()):
             empty = mailbox_pb2.Mailbox(

@@ -1,4 +1,7 @@
-"""GETQUOTA, GETQUOTAROOT (RFC 9208): an account has one quota, over all its mailboxes."""
+"""The commands GETQUOTA and GETQUOTAROOT (RFC 9208).
+
+An account has a single quota root, which covers all of its mailboxes.
+"""
 
 from __future__ import annotations
 

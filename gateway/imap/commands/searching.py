@@ -1,4 +1,4 @@
-"""SEARCH (RFC 9051 section 6.4.4), SORT and THREAD (RFC 5256), and CANCELUPDATE (RFC 5267)."""
+"""The commands SEARCH (RFC 9051), SORT and THREAD (RFC 5256), and CANCELUPDATE (RFC 5267)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def _search(connection: Connection, command: c.Search) -> str:
         if "SAVE" in options:
             selected.saved = []
         raise
-    return "Sort completed" if command.sort else "Search completed"
+    return "SORT completed" if command.sort else "SEARCH completed"
 
 
 async def _search_and_respond(connection: Connection, command: c.Search) -> None:
@@ -82,14 +82,14 @@ async def _thread(connection: Connection, command: c.Thread) -> str:
     number_of_uid = int if command.by_uid else selected.map.number
     listed = await threads.thread_messages(command.algorithm, envelopes, number_of_uid)
     connection.out.untagged("THREAD", f" {listed}" if listed else "")
-    return "Thread completed"
+    return "THREAD completed"
 
 
 async def _cancel_update(connection: Connection, command: c.CancelUpdate) -> str:
     connection.mailbox()
     for tag in command.tags:
         connection.updates.cancel(tag)
-    return "Updates cancelled"
+    return "CANCELUPDATE completed"
 
 
 async def _find(

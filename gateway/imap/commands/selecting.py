@@ -1,4 +1,4 @@
-"""Opening and closing a mailbox: SELECT, EXAMINE, CLOSE, UNSELECT."""
+"""The commands SELECT, EXAMINE, CLOSE and UNSELECT, which open and close a mailbox."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 async def _select(connection: Connection, command: c.Select) -> str:
     mail, account, out = connection.mail, connection.account, connection.out
     if command.resync is not None and "QRESYNC" not in connection.enabled:
-        raise BadError("ENABLE QRESYNC first")
+        raise BadError("The QRESYNC parameter requires ENABLE QRESYNC")
     connection.updates.clear()
     if connection.selected is not None:
         connection.selected = None
@@ -60,16 +60,16 @@ async def _select(connection: Connection, command: c.Select) -> str:
             out.untagged(f"OK [UNSEEN {number}] First unseen message")
     connection.send_all_flags()
     out.untagged(f"OK [UIDVALIDITY {selected.uid_validity}] UIDs are valid")
-    out.untagged(f"OK [UIDNEXT {selected.uid_next}] The next UID")
+    out.untagged(f"OK [UIDNEXT {selected.uid_next}] Predicted next UID")
     connection.send_highest_modseq()
-    out.untagged(f"OK [MAILBOXID ({selected.mailbox_id})] Mailbox id")
+    out.untagged(f"OK [MAILBOXID ({selected.mailbox_id})] Mailbox ID")
     if command.resync is not None and command.resync.uid_validity == selected.uid_validity:
         try:
             await _resynchronize(connection, command.resync)
         except MailraftError:
             connection.selected = None  # A failed SELECT leaves no mailbox selected.
             raise
-    return f"[READ-{'ONLY' if command.read_only else 'WRITE'}] Selected"
+    return f"[READ-{'ONLY] EXAMINE' if command.read_only else 'WRITE] SELECT'} completed"
 
 
 async def _resynchronize(connection: Connection, resync: c.Resync) -> None:

@@ -1,4 +1,4 @@
-"""Commands that negotiate the session: CAPABILITY, ID, STARTTLS, LOGIN, AUTHENTICATE, ENABLE."""
+"""The commands that set up and end a session, such as STARTTLS, LOGIN, ENABLE and LOGOUT."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ async def _login(connection: Connection, command: c.Login) -> str:
 
 
 async def _authenticate(connection: Connection, command: c.Authenticate) -> str:
-    """Run the mechanism PLAIN (RFC 4616) or LOGIN (draft-murchison-sasl-login)."""
+    """Run AUTHENTICATE with PLAIN (RFC 4616) or LOGIN (draft-murchison-sasl-login)."""
     _check_login_allowed(connection)
     if command.mechanism == "PLAIN":
         response = command.initial
@@ -170,7 +170,7 @@ async def _log_in(connection: Connection, name: str, password: str) -> str:
 
 
 async def _enable(connection: Connection, command: c.Enable) -> str:
-    """Enable extensions and ignore unknown ones (RFC 5161 section 3.1)."""
+    """Run ENABLE, ignoring the names of unknown extensions (RFC 5161 section 3.1)."""
     found = [name for name in dict.fromkeys(command.names) if name in _ENABLED_BY]
     for name in found:
         if "CONDSTORE" in _ENABLED_BY[name]:

@@ -1,1 +1,1 @@
-"""Commands from bytes, and bytes of answers. Nothing here knows the store."""
+"""The IMAP wire syntax: parsing of commands and formatting of responses, without the store."""

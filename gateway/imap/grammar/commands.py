@@ -1,4 +1,7 @@
-"""What clients can ask for: one dataclass a command, by the sections of RFC 9051."""
+"""The parsed IMAP commands: one dataclass per command, in the order of RFC 9051.
+
+The class name without the suffix "Command" is the label of the command in the metrics.
+"""
 
 from __future__ import annotations
 
@@ -12,32 +15,35 @@ from mailraft.gateway.imap.grammar.search import Key
 
 @dataclass(frozen=True, slots=True)
 class Capability:
-    """6.1.1."""
+    """The CAPABILITY command (RFC 9051 section 6.1.1)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Noop:
-    """6.1.2; CHECK of RFC 3501 too."""
+    """The NOOP command (RFC 9051 section 6.1.2), or the CHECK command of RFC 3501."""
 
 
 @dataclass(frozen=True, slots=True)
 class Logout:
-    """6.1.3."""
+    """The LOGOUT command (RFC 9051 section 6.1.3)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Id:
-    """RFC 2971."""
+    """The ID command (RFC 2971). The server ignores the client's parameters."""
 
 
 @dataclass(frozen=True, slots=True)
 class StartTls:
-    """6.2.1."""
+    """The STARTTLS command (RFC 9051 section 6.2.1)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Authenticate:
-    """6.2.2. initial: None if the client waits to be asked."""
+    """The AUTHENTICATE command (RFC 9051 section 6.2.2).
+
+    `initial` is the decoded initial response, or None if the client waits for a challenge.
+    """
 
     mechanism: str
     initial: bytes | None
@@ -45,12 +51,12 @@ class Authenticate:
 
 @dataclass(frozen=True, slots=True)
 class Compress:
-    """RFC 4978."""
+    """The COMPRESS DEFLATE command (RFC 4978)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """6.2.3."""
+    """The LOGIN command (RFC 9051 section 6.2.3)."""
 
     name: str
     password: str
@@ -58,14 +64,17 @@ class Login:
 
 @dataclass(frozen=True, slots=True)
 class Enable:
-    """6.3.1."""
+    """The ENABLE command (RFC 9051 section 6.3.1), with extension names in upper case."""
 
     names: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """What a client knows of a mailbox (RFC 7162 section 3.2.5). known: None for all UIDs."""
+    """The QRESYNC parameter of SELECT: the client's cached state (RFC 7162 section 3.2.5).
+
+    `known` is the set of UIDs that the client knows, or None for all UIDs.
+    """
 
     uid_validity: int
     modseq: int
@@ -74,7 +83,7 @@ class Resync:
 
 @dataclass(frozen=True, slots=True)
 class Select:
-    """6.3.2, 6.3.3."""
+    """The SELECT or EXAMINE command (RFC 9051 sections 6.3.2 and 6.3.3)."""
 
     mailbox: str
     read_only: bool
@@ -84,7 +93,10 @@ class Select:
 
 @dataclass(frozen=True, slots=True)
 class Create:
-    """6.3.4. role: a special use (RFC 6154 section 3), or none."""
+    """The CREATE command (RFC 9051 section 6.3.4).
+
+    `role` is the requested special-use attribute (RFC 6154 section 3), or an empty string.
+    """
 
     mailbox: str
     role: str = ""
@@ -92,14 +104,14 @@ class Create:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """6.3.5."""
+    """The DELETE command (RFC 9051 section 6.3.5)."""
 
     mailbox: str
 
 
 @dataclass(frozen=True, slots=True)
 class Rename:
-    """6.3.6."""
+    """The RENAME command (RFC 9051 section 6.3.6)."""
 
     mailbox: str
     to: str
@@ -107,7 +119,7 @@ class Rename:
 
 @dataclass(frozen=True, slots=True)
 class Subscribe:
-    """6.3.7, 6.3.8."""
+    """The SUBSCRIBE or UNSUBSCRIBE command (RFC 9051 sections 6.3.7 and 6.3.8)."""
 
     mailbox: str
     subscribed: bool
@@ -115,7 +127,11 @@ class Subscribe:
 
 @dataclass(frozen=True, slots=True)
 class ListMailboxes:
-    """6.3.9. Words in upper case. old: LSUB of RFC 3501, which answers in its own way."""
+    """The LIST command (RFC 9051 section 6.3.9), or the LSUB command of RFC 3501.
+
+    The selection options, return options and STATUS items are in upper case. `extended` is true if
+    the command uses any syntax of RFC 5258.
+    """
 
     reference: str
     patterns: tuple[str, ...]
@@ -128,12 +144,12 @@ class ListMailboxes:
 
 @dataclass(frozen=True, slots=True)
 class Namespace:
-    """6.3.10."""
+    """The NAMESPACE command (RFC 9051 section 6.3.10)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """6.3.11."""
+    """The STATUS command (RFC 9051 section 6.3.11)."""
 
     mailbox: str
     items: tuple[str, ...]
@@ -141,10 +157,10 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class Appended:
-    """One message of an APPEND.
+    """One message of an APPEND command, with its flags and internal date.
 
-    parts: its data, or the text and the URLs of CATENATE (RFC 4469). binary: whether any of it came
-    as a literal8 (RFC 3516).
+    `parts` holds the message data, or the text and the URLs of CATENATE (RFC 4469). `binary` is
+    true if any part was sent as a literal8 (RFC 3516).
     """
 
     parts: tuple[Piece | str, ...]
@@ -155,7 +171,7 @@ class Appended:
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """6.3.12, RFC 3502."""
+    """The APPEND command with one or more messages (RFC 9051 section 6.3.12, RFC 3502)."""
 
     mailbox: str
     messages: tuple[Appended, ...]
@@ -163,7 +179,7 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class Replace:
-    """RFC 8508: the new message comes for one of the open mailbox."""
+    """The REPLACE command, which appends a message and expunges a selected one (RFC 8508)."""
 
     numbers: Numbers
     by: Append
@@ -171,49 +187,54 @@ class Replace:
 
 @dataclass(frozen=True, slots=True)
 class Idle:
-    """6.3.13."""
+    """The IDLE command (RFC 9051 section 6.3.13)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """6.4.1, 6.4.2 (UNSELECT)."""
+    """The CLOSE command, which expunges, or UNSELECT (RFC 9051 sections 6.4.1 and 6.4.2)."""
 
     expunge: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Expunge:
-    """6.4.3; with UIDs 6.4.9."""
+    """The EXPUNGE command, or UID EXPUNGE if `uids` is set (RFC 9051 sections 6.4.3, 6.4.9)."""
 
     uids: Numbers | None
 
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """6.4.4. returned: None without RETURN, else its words. sort: RFC 5256, with a minus for
-    REVERSE; empty for a plain search.
+    """The SEARCH command (RFC 9051 section 6.4.4), or the SORT command (RFC 5256).
+
+    `returned` holds the RETURN options, or is None without a RETURN clause. `sort` holds the sort
+    keys, each prefixed with a minus sign for REVERSE, and is empty for SEARCH.
     """
 
     by_uid: bool
     key: Key
     returned: frozenset[str] | None = None
     sort: tuple[str, ...] = ()
-    partial: tuple[int, int] | None = None  # the first and last of the results (RFC 5267)
+    # These are the positions of the first and the last result to return (RFC 5267).
+    partial: tuple[int, int] | None = None
     # The FETCH items to send for a new message that joins the results (RFC 5465 section 7).
     update_items: tuple[FetchItem, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class CancelUpdate:
-    """RFC 5267 section 4.3.5."""
+    """The CANCELUPDATE command, which ends search update contexts (RFC 5267 section 4.3.5)."""
 
     tags: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class EventGroup:
-    """Events of some mailboxes (RFC 5465 section 6), in upper case. names: of SUBTREE and
-    MAILBOXES. items: what is told of a new message.
+    """A mailbox specifier of NOTIFY with the events requested for it (RFC 5465 section 6).
+
+    `kind` and `events` are in upper case. `names` holds the mailbox names of SUBTREE and MAILBOXES.
+    `items` holds the FETCH items to send for a new message.
     """
 
     kind: str
@@ -224,7 +245,12 @@ class EventGroup:
 
 @dataclass(frozen=True, slots=True)
 class Notify:
-    """RFC 5465. No groups: NONE. status: tell first how the mailboxes are."""
+    """The NOTIFY command (RFC 5465).
+
+    Empty `groups` stand for NOTIFY NONE.
+
+    If `status` is true, the server first sends STATUS for each watched mailbox.
+    """
 
     groups: tuple[EventGroup, ...] = ()
     status: bool = False
@@ -232,7 +258,7 @@ class Notify:
 
 @dataclass(frozen=True, slots=True)
 class Thread:
-    """RFC 5256 section 3."""
+    """The THREAD command (RFC 5256 section 3)."""
 
     by_uid: bool
     algorithm: str
@@ -241,7 +267,7 @@ class Thread:
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """6.4.5. changed_since, vanished: RFC 7162."""
+    """The FETCH command (RFC 9051 section 6.4.5), with the modifiers of RFC 7162."""
 
     numbers: Numbers
     items: tuple[FetchItem, ...]
@@ -251,7 +277,10 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class Store:
-    """6.4.6. mode: + adds, - removes, empty replaces."""
+    """The STORE command (RFC 9051 section 6.4.6).
+
+    `mode` is "+" to add the flags, "-" to remove them, and empty to replace all flags.
+    """
 
     numbers: Numbers
     mode: str
@@ -262,7 +291,7 @@ class Store:
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """6.4.7, 6.4.8 (MOVE)."""
+    """The COPY or MOVE command (RFC 9051 sections 6.4.7 and 6.4.8)."""
 
     numbers: Numbers
     mailbox: str
@@ -271,7 +300,7 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class GetQuota:
-    """RFC 9208. root: None for GETQUOTAROOT of a mailbox."""
+    """The GETQUOTA command, or GETQUOTAROOT for `mailbox` if `root` is None (RFC 9208)."""
 
     root: str | None
     mailbox: str = ""

@@ -1,4 +1,4 @@
-"""What FETCH can ask of a message (RFC 9051 section 6.4.5)."""
+"""Parses the data items of a FETCH command (RFC 9051 section 6.4.5)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ _TEXTS = ("HEADER.FIELDS.NOT", "HEADER.FIELDS", "HEADER", "TEXT", "MIME")
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """Bytes of a message: path of a part, then what of it; empty for all."""
+    """A section specifier of FETCH, such as 1.2.HEADER.FIELDS (To).
+
+    `path` is the part number, and is empty for the entire message. `text` is HEADER, HEADER.FIELDS,
+    HEADER.FIELDS.NOT, TEXT, MIME or empty. `fields` holds the header field names.
+    """
 
     path: tuple[int, ...] = ()
     text: str = ""
@@ -34,7 +38,12 @@ class Section:
 
 @dataclass(frozen=True, slots=True)
 class FetchItem:
-    """name: in upper case, BODY[] and BINARY[] where bytes are asked; label: as it is answered."""
+    """One data item that a FETCH command requests.
+
+    `name` is in upper case; for an item with a section it is BODY[], BINARY[] or BINARY.SIZE[].
+    `label` is the name of the item in the response. `start` and `count` give a partial range in
+    bytes. `peek` is false if fetching the item sets the Seen flag.
+    """
 
     name: str
     label: str
@@ -52,7 +61,7 @@ _OLD = {
 
 
 def fetch_items(words: Scanner) -> tuple[FetchItem, ...]:
-    """One item, a macro, or a list of items."""
+    """Parse a single FETCH item, a macro such as ALL, or a parenthesized list of items."""
     for macro, names in _MACROS.items():
         if words.peek(macro.encode()) and not words.peek(macro.encode() + b"."):
             words.expect(macro.encode())
@@ -99,7 +108,7 @@ def _bytes(words: Scanner, start: str) -> FetchItem:
 
 
 def section_of(words: Scanner) -> Section:
-    """What is between [ and ]."""
+    """Parse a section specifier, from after its opening bracket up to its closing bracket."""
     path: list[int] = []
     while not words.peek(b"]"):
         for text in _TEXTS:
@@ -130,7 +139,7 @@ def _label(section: Section) -> str:
 
 
 def _field(name: str) -> str:
-    """Names of fields are atoms, but for what nobody calls a field."""
+    """Format a header field name for a response: as an atom if possible, otherwise quoted."""
     if _ATOM.fullmatch(name):
         return name
     if not name.isprintable() or not name.isascii():

@@ -1,4 +1,4 @@
-"""The grammar of NOTIFY (RFC 5465 section 8)."""
+"""Parses the NOTIFY command (RFC 5465 section 8)."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def _group(words: Scanner) -> c.EventGroup:
 
 
 def _validate(group: c.EventGroup, status: bool) -> None:
-    """Reject the combinations that RFC 5465 forbids in sections 5, 6.1 and 8."""
+    """Raise BadError if an event group is not allowed by RFC 5465 sections 5, 6.1 and 8."""
     selected = group.kind.startswith("SELECTED")
     # Dovecot accepts a single message event in NOTIFY SET STATUS for named mailboxes, and imaptest
     # requires that. It is harmless there, because no sequence numbers depend on the events.
     tolerated = status and group.kind == "MAILBOXES" and len(group.events) == 1
     needs_both = group.events & MESSAGE_EVENTS and not tolerated
     if needs_both and not group.events >= {"MESSAGENEW", "MESSAGEEXPUNGE"}:
-        raise BadError("These events require both MessageNew and MessageExpunge")
+        raise BadError("Message events require both MessageNew and MessageExpunge")
     if selected:
         if group.events - MESSAGE_EVENTS:
             raise BadError(f"{group.kind} allows only message events")

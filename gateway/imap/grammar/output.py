@@ -1,4 +1,4 @@
-"""Answers as bytes, on their way to the client."""
+"""Formats the strings and lists of IMAP responses, and writes responses to the client."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from mailraft.gateway.common.pacing import Pacer
 from mailraft.mime import utf7
 
 _FLUSH_BYTES = 64 * 1024
-_WRITE_MAX_BYTES = 128 * 1024  # bounds the time for compression and encryption in one step
+# This bounds the time that one step spends on compression and encryption.
+_WRITE_MAX_BYTES = 128 * 1024
 _QUOTED_MAX_BYTES = 1000
 _QUOTABLE = re.compile(rb"[\x01-\x09\x0b\x0c\x0e-\x7f]*\Z")
 _LINE_BREAKERS = bytes.maketrans(b"\0\r\n", b"   ")
@@ -33,24 +34,24 @@ def literal(data: bytes) -> bytes:
 
 
 def string(value: bytes) -> bytes:
-    """In quotes, or as a literal where that cannot be."""
+    """Format bytes as a quoted string, or as a literal if they are long or cannot be quoted."""
     if len(value) <= _QUOTED_MAX_BYTES and _QUOTABLE.match(value):
         return b'"' + value.replace(b"\\", b"\\\\").replace(b'"', b'\\"') + b'"'
     return literal(value)
 
 
 def nil_or(value: bytes) -> bytes:
-    """A string, NIL if it is empty."""
+    """Format bytes as an IMAP string, or as NIL if they are empty."""
     return string(value) if value else NIL
 
 
 def listed(items: Iterable[bytes]) -> bytes:
-    """(one one one)."""
+    """Format items as a parenthesized list, separated by spaces."""
     return b"(" + b" ".join(items) + b")"
 
 
 def mailbox(name: str, utf8: bool) -> bytes:
-    """A name of a mailbox. utf8: the client has enabled that."""
+    """Format a mailbox name, in UTF-8 if the client has enabled it or else in modified UTF-7."""
     if utf8:
         if any(each in name for each in "\0\r\n"):
             return literal(name.encode())
@@ -59,7 +60,7 @@ def mailbox(name: str, utf8: bool) -> bytes:
 
 
 class Output:
-    """Gathers answers, so that many small ones leave as one."""
+    """Buffers the responses of a connection, so that many small ones are sent in one write."""
 
     def __init__(self, stream: asyncio.StreamWriter, timeout_s: float) -> None:
         self._stream, self._timeout_s = stream, timeout_s
@@ -69,15 +70,18 @@ class Output:
 
     @property
     def compressed(self) -> bool:
-        """Whether `compress` was called."""
+        """Whether the responses are compressed with DEFLATE."""
         return self._deflate is not None
 
     def compress(self) -> None:
-        """From now on."""
+        """Compress all further responses with DEFLATE (RFC 4978)."""
         self._deflate = zlib.compressobj(level=1, wbits=-zlib.MAX_WBITS)
 
     def line(self, *parts: str | bytes) -> None:
-        """Add one response. Text cannot end the line, so a literal must be passed as bytes."""
+        """Append one response line, made of the given parts and CRLF, to the buffer.
+
+        CR, LF and NUL in a str part are replaced with spaces, so a literal must be passed as bytes.
+        """
         for part in parts:
             if isinstance(part, str):
                 self._buffer += part.encode("utf-8", "replace").translate(_LINE_BREAKERS)
@@ -86,25 +90,31 @@ class Output:
         self._buffer += b"\r\n"
 
     def untagged(self, *parts: str | bytes) -> None:
-        """* and the parts."""
+        """Append an untagged response, made of "* " and the given parts, to the buffer."""
         self.line("* ", *parts)
 
     def raw(self, data: bytes) -> None:
-        """A piece of an answer."""
+        """Append a fragment of a response to the buffer, without a line ending."""
         self._buffer += data
 
     async def drain(self) -> None:
-        """Flush if the buffer is full, and let other connections run. Await it in long loops."""
+        """Flush the buffer if it is full, and yield to other connections when that is necessary.
+
+        Await this in every long loop that writes responses.
+        """
         if len(self._buffer) >= _FLUSH_BYTES:
             await self.flush()
         await self._pacer.checkpoint()
 
     async def flush(self) -> None:
-        """Send the buffer. Raises TimeoutError if the client reads nothing for the timeout."""
+        """Send the buffered responses to the client.
+
+        Raises TimeoutError if the client reads nothing during the write timeout.
+        """
         while self._buffer:
             data = bytes(self._buffer[:_WRITE_MAX_BYTES])
             del self._buffer[:_WRITE_MAX_BYTES]
-            if self._stream.is_closing():  # uvloop would raise RuntimeError
+            if self._stream.is_closing():  # On a closed transport, uvloop would raise RuntimeError.
                 raise ConnectionResetError
             self.write_unbuffered(data)
             await self._wait_until_writable()
@@ -136,7 +146,8 @@ class Output:
         """Return how many bytes wait for the client in the transport and in the kernel."""
         in_kernel, socket = 0, self._stream.get_extra_info("socket")
         if socket is not None:
-            with suppress(OSError, ValueError):  # the socket is closed, or this is not Linux
+            # The call fails if the socket is closed, or on a system other than Linux.
+            with suppress(OSError, ValueError):
                 result = fcntl.ioctl(socket.fileno(), termios.TIOCOUTQ, bytes(4))
                 in_kernel = int.from_bytes(result, sys.byteorder)
         return self._stream.transport.get_write_buffer_size(), in_kernel

@@ -1,4 +1,4 @@
-"""Parses the pieces of a command into one of the dataclasses in `commands`."""
+"""Parses the lines and literals of an IMAP command into a dataclass of `commands`."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ _SORT_KEYS = (
 
 
 def tag_of(pieces: Sequence[Piece]) -> str:
-    """The tag that a command begins with. Raises BadError."""
+    """Return the tag at the start of a command. Raises BadError if it is missing or invalid."""
     found = TAG.match(bytes(pieces[0]))
     if not found:
-        raise BadError("A command begins with a tag")
+        raise BadError("Missing or invalid command tag")
     return found[0].decode("ascii")
 
 
@@ -46,7 +46,12 @@ async def parse_paced(pieces: Sequence[Piece], utf8: bool = False) -> c.Command:
 
 
 def parse(pieces: Sequence[Piece], utf8: bool = False) -> c.Command:
-    """Return the command after the tag, or raise BadError. utf8: mailbox names are UTF-8."""
+    """Parse the lines and literals of a command.
+
+    Raises BadError if the syntax is invalid.
+
+    If `utf8` is true, mailbox names are in UTF-8 instead of modified UTF-7.
+    """
     words = Scanner(pieces, utf8)
     words.expect(tag_of(pieces).upper().encode())
     words.space()
@@ -85,11 +90,11 @@ def _authenticate(words: Scanner) -> c.Command:
 
 
 def base64(line: bytes) -> bytes:
-    """Decode a SASL response."""
+    """Decode a base64 SASL response. Raises BadError if the encoding is invalid."""
     try:
         return binascii.a2b_base64(line, strict_mode=True)
     except binascii.Error:
-        raise BadError("Invalid base64") from None
+        raise BadError("Invalid base64 data in the authentication response") from None
 
 
 def _enable(words: Scanner) -> c.Command:
@@ -121,7 +126,8 @@ def _select_option(words: Scanner) -> c.Resync | None:
     if words.skip(b" ") and not words.peek(b"("):
         known = words.numbers(by_uid=True)
         words.skip(b" ")
-    if words.skip(b"("):  # sequence numbers beside their UIDs, which would only spare bytes
+    # The sequence match data is ignored, because it would only make the response shorter.
+    if words.skip(b"("):
         words.numbers(by_uid=False)
         words.space()
         words.numbers(by_uid=True)
@@ -172,7 +178,9 @@ def _list(words: Scanner) -> c.Command:
     unknown = {*selection} - {"SUBSCRIBED", "REMOTE", "RECURSIVEMATCH", "SPECIAL-USE"}
     unknown |= {*returned} - {"SUBSCRIBED", "CHILDREN", "STATUS", "SPECIAL-USE"}
     if unknown or {*selection} in ({"RECURSIVEMATCH"}, {"RECURSIVEMATCH", "REMOTE"}):
-        raise BadError(f"LIST does not take {' '.join(unknown) or 'RECURSIVEMATCH alone'}")
+        raise BadError(
+            f"Invalid LIST option: {' '.join(unknown) or 'RECURSIVEMATCH requires SUBSCRIBED'}"
+        )
     status = returned.get("STATUS", ())
     return c.ListMailboxes(
         reference,
@@ -216,7 +224,7 @@ def _append(words: Scanner) -> c.Command:
         words.space()
         messages.append(_appended(words))
     if not messages:
-        raise BadError("Missing message")
+        raise BadError("APPEND requires a message")
     return c.Append(mailbox, tuple(messages))
 
 
@@ -254,8 +262,8 @@ def _catenated(words: Scanner) -> tuple[Piece | str, bool]:
 
 
 def _message_data(words: Scanner) -> tuple[Piece | str, bool]:
-    """Return the data and whether it is a literal8."""
-    wrapped = words.skip(b"UTF8 (")  # RFC 6855 section 4
+    """Parse the data of an appended message, and return it with whether it is a literal8."""
+    wrapped = words.skip(b"UTF8 (")  # RFC 6855 section 4 defines this wrapper.
     binary = words.peek(b"~")
     data = words.message_data()
     if wrapped:
@@ -307,7 +315,7 @@ def _search_return(words: Scanner) -> tuple[str, _ReturnOptions]:
     words.expect(b":")
     first, last = sorted((one, words.number()))
     if not first:
-        raise BadError("Results are counted from 1")
+        raise BadError("PARTIAL positions start at 1")
     return name, _ReturnOptions(partial=(first, last))
 
 

@@ -13,18 +13,25 @@ from mailraft.gateway.imap.errors import BadError, ByeError, ImapError, NoError
 from mailraft.gateway.imap.grammar.scanner import TAG, Piece
 from mailraft.wire import limits
 
-# A refused command is read to its end so that the connection survives. Beyond this size that is
+# A rejected command is read to its end so that the connection survives. Beyond this size that is
 # not worth the traffic, and RFC 7888 section 4 allows BYE.
 DISCARD_MAX_BYTES = 1024 * 1024 * 1024
 _READ_BYTES = 64 * 1024
-_EDGE_BYTES = 256  # kept of each end of an overlong line: they hold the tag and a literal's size
-_LITERAL_COST_BYTES = 16  # counted against the line limit, so that empty literals are limited too
+# This much is kept of each end of an overlong line, because the ends hold the tag and the size of a
+# literal.
+_EDGE_BYTES = 256
+# Each literal counts this much against the line limit, so that the number of empty literals is
+# limited too.
+_LITERAL_COST_BYTES = 16
 _LITERAL = re.compile(rb"\{(\d{1,100})(\+?)\}\Z")
 _APPEND = re.compile(rb"[^ ]+ +(?:UID +)?(?:APPEND|REPLACE) ", re.IGNORECASE)
 
 
 class LiteralRefusedError(ImapError):
-    """A command exceeded a limit. None of it is left unread, so the connection stays usable."""
+    """A command was rejected because a line or a literal exceeded a limit.
+
+    The reader has consumed the rest of the command, so the connection stays usable.
+    """
 
     def __init__(self, tag: str, cause: ImapError) -> None:
         super().__init__(cause.text, cause.code)
@@ -32,7 +39,10 @@ class LiteralRefusedError(ImapError):
 
 
 class CommandReader:
-    """Reads a StreamReader through its own buffer, so that a cancelled wait loses no data."""
+    """Reads IMAP commands from a stream.
+
+    The reader has its own buffer, so that a cancelled wait loses no data.
+    """
 
     def __init__(self, stream: asyncio.StreamReader) -> None:
         self._stream = stream
@@ -42,12 +52,12 @@ class CommandReader:
         self._pacer = Pacer()
 
     def decompress(self) -> None:
-        """Inflate all further input (RFC 4978)."""
+        """Decompress all further input with DEFLATE (RFC 4978)."""
         self._inflate = zlib.decompressobj(wbits=-zlib.MAX_WBITS)
 
     @property
     def pending(self) -> bool:
-        """Whether there is input that has not been consumed."""
+        """Whether the buffer holds input that has not been consumed yet."""
         return bool(self._buffer)
 
     async def _fill(self) -> None:
@@ -66,7 +76,10 @@ class CommandReader:
             self._inflate_into_buffer(self._inflate, self._inflate.unconsumed_tail + data)
 
     def _inflate_into_buffer(self, inflate: zlib._Decompress, data: bytes) -> bool:
-        """Return whether there was output. zlib may hold some even when no input is left."""
+        """Decompress data into the buffer, and return whether that produced any output.
+
+        zlib may still hold output when no input is left.
+        """
         try:
             inflated = inflate.decompress(data, _READ_BYTES)
         except zlib.error:
@@ -77,7 +90,7 @@ class CommandReader:
         return bool(inflated)
 
     async def ready(self) -> None:
-        """Wait until there is input."""
+        """Wait until the buffer holds input from the client."""
         while not self._buffer:
             await self._fill()
 
@@ -92,7 +105,10 @@ class CommandReader:
         return line
 
     async def _read_line(self, max_bytes: int) -> tuple[bytes, bool]:
-        """Return a line and whether it is too long. The middle of such a line may be missing."""
+        """Read a line, and return it with whether it exceeds max_bytes.
+
+        The middle of an overlong line may have been discarded.
+        """
         searched = discarded = 0
         while (end := self._buffer.find(b"\n", searched)) < 0:
             if len(self._buffer) > max(max_bytes + 1, 2 * _EDGE_BYTES):
@@ -117,7 +133,10 @@ class CommandReader:
             size_bytes -= len(await self._read_chunk(size_bytes))
 
     async def _read_literal(self, size_bytes: int, spool: Spool | None) -> Piece:
-        """Consume the whole literal, even if the spool raises SpoolFullError."""
+        """Read a literal into the spool, or into memory if there is no spool.
+
+        The entire literal is consumed, even if the spool raises SpoolFullError.
+        """
         start = 0 if spool is None else len(spool)
         data = bytearray()
         while size_bytes:
@@ -178,7 +197,7 @@ class CommandReader:
                     pieces.append(await self._read_literal(size, spool))
                 except SpoolFullError as error:
                     line, _ = await self._read_line(0)
-                    cause = NoError(f"Try again later: {error}", "UNAVAILABLE")
+                    cause = NoError(f"Temporary failure, try again later: {error}", "UNAVAILABLE")
                     raise await self._refuse(first_line, line, cause) from None
                 await self._pacer.checkpoint()
                 line, too_long = await self._read_line(line_left)

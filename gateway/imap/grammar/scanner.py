@@ -1,4 +1,7 @@
-"""The words of a command (RFC 9051 section 9): atoms, strings, numbers, sets, dates."""
+"""Scans the tokens of an IMAP command: atoms, strings, numbers, sets and dates.
+
+RFC 9051 section 9 defines their syntax.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +21,13 @@ Piece = bytes | Extent
 """A line or a literal of a command. Only the literals of APPEND and REPLACE are extents."""
 
 TAG = re.compile(rb"[^\x00-\x20\x7f-\xff(){%*\"\\+]{1,200}(?= |\Z)")
-SPOOLED_STRINGS_MAX_BYTES = 256 * 1024  # of the mailbox name and the URLs of one APPEND
-STAR = 2**32  # the largest number in use, whatever it is: above all that can be written
+# This limits the total size of the mailbox name and the URLs of one APPEND.
+SPOOLED_STRINGS_MAX_BYTES = 256 * 1024
+# This stands for "*", the largest number in use. It is above every number that a client can send.
+STAR = 2**32
 LIST_MAX = 10_000
-NOBODYS = "\0"  # stands for names that cannot be: there is no such mailbox, and none is made
+# This replaces a name with an invalid encoding. No such mailbox exists or can be created.
+NOBODYS = "\0"
 _ATOM = re.compile(rb'[^\x00-\x20\x7f(){%*"\\\]]+')
 _ASTRING = re.compile(rb'[^\x00-\x20\x7f(){%*"\\]+')
 _PATTERN = re.compile(rb'[^\x00-\x20\x7f(){"\\]+')
@@ -37,7 +43,10 @@ _DATE_TIME = re.compile(r"([ \d]?\d-[A-Za-z]{3}-\d{4}) (\d\d):(\d\d):(\d\d) ([+-
 
 @dataclass(frozen=True, slots=True)
 class Numbers:
-    """Sequence numbers or UIDs: ranges as they were written, or what a search saved ($)."""
+    """A set of sequence numbers or UIDs, as ranges in the order in which they were written.
+
+    If `saved` is true, the set is "$", the saved result of an earlier search (RFC 5182).
+    """
 
     ranges: tuple[tuple[int, int], ...]
     by_uid: bool
@@ -45,7 +54,10 @@ class Numbers:
 
 
 class Scanner:
-    """Walks through the pieces that CommandReader brings. Everything raises BadError."""
+    """Reads tokens from the lines and literals of one command.
+
+    Each method that reads a token raises BadError if the input does not have that token.
+    """
 
     def __init__(self, pieces: Sequence[Piece], utf8: bool = False) -> None:
         self._pieces, self._piece, self._at = pieces, 0, 0
@@ -55,15 +67,15 @@ class Scanner:
 
     @property
     def at_end(self) -> bool:
-        """Nothing is left."""
+        """Whether the entire command has been consumed."""
         return self._at >= len(self._line)
 
     def end(self) -> None:
-        """Nothing may be left but a blank."""
+        """Raise BadError unless the command ends here. One trailing space is tolerated."""
         self.skip(b" ")
         if not self.at_end:
             rest = self._line[self._at : self._at + 20].decode("ascii", "replace")
-            raise BadError(f"Did not expect {rest!r} here")
+            raise BadError(f"Unexpected characters at the end of the command: {rest!r}")
 
     def skip_rest(self) -> None:
         """Skip the rest of the command, including its literals."""
@@ -72,24 +84,24 @@ class Scanner:
         self._at = len(self._line)
 
     def peek(self, what: bytes) -> bool:
-        """Whether this comes next, in any case."""
+        """Return whether the given upper-case bytes come next, ignoring the case of the input."""
         return self._line[self._at : self._at + len(what)].upper() == what
 
     def skip(self, what: bytes) -> bool:
-        """Passes over this if it comes next."""
+        """Consume the given upper-case bytes if they come next, and return whether they did."""
         found = self.peek(what)
         if found:
             self._at += len(what)
         return found
 
     def expect(self, what: bytes) -> None:
-        """This has to come next."""
+        """Consume the given upper-case bytes. Raises BadError if they do not come next."""
         if not self.skip(what):
             got = self._line[self._at : self._at + 20].decode("ascii", "replace")
             raise BadError(f"Expected {what.decode()!r}, got {got!r}")
 
     def space(self) -> None:
-        """A blank has to come. Some clients send two behind a literal."""
+        """Consume a required space, and a second one, which some clients send after a literal."""
         self.expect(b" ")
         self.skip(b" ")
 
@@ -101,22 +113,22 @@ class Scanner:
         return found[0]
 
     def atom(self) -> str:
-        """In upper case: for what is compared."""
+        """Read an atom and return it in upper case, for case-insensitive comparison."""
         return self._match(_ATOM, "an atom").decode("utf-8", "replace").upper()
 
     def flag(self) -> str:
-        """As it is written."""
+        """Read a flag or keyword, and return it in the client's spelling."""
         return self._match(_FLAG, "a flag").decode("utf-8", "replace")
 
     def number(self, most: int = 2**32 - 1) -> int:
-        """Up to `most`."""
+        """Read a decimal number. Raises BadError if it is greater than `maximum`."""
         value = int(self._match(_NUMBER, "a number"))
         if value > most:
-            raise BadError(f"{value} is too large")
+            raise BadError(f"Number {value} is too large")
         return value
 
     def string(self, bare: re.Pattern[bytes] | None = None) -> bytes:
-        """A quoted string or a literal."""
+        """Read a quoted string, a literal, or unquoted text that matches `bare` if it is given."""
         if quoted := _QUOTED.match(self._line, self._at):
             self._at = quoted.end()
             return re.sub(rb"\\(.)", rb"\1", quoted[1])
@@ -131,7 +143,7 @@ class Scanner:
         return self._match(bare, "a string")
 
     def message_data(self) -> Piece:
-        """Return a string without reading it from the spool."""
+        """Read the data of a message. A spooled literal is returned as an extent, not loaded."""
         literal = self._literal()
         return self.string() if literal is None else literal
 
@@ -143,23 +155,23 @@ class Scanner:
         return self._pieces[self._piece - 1]
 
     def astring(self) -> bytes:
-        """A string that may come without quotes."""
+        """Read an astring: a quoted string, a literal, or text without quotes."""
         return self.string(_ASTRING)
 
     def text(self) -> str:
-        """An astring that is UTF-8."""
+        """Read an astring and decode it as UTF-8."""
         return _decoded(self.astring())
 
     def nil_or_string(self) -> str | None:
-        """NIL or a string."""
+        """Read a UTF-8 string, or return None for NIL."""
         return None if self.skip(b"NIL") else _decoded(self.string())
 
     def mailbox(self) -> str:
-        """A name, INBOX in upper case."""
+        """Read and decode a mailbox name. A leading INBOX is converted to upper case."""
         return self._name(self.astring())
 
     def pattern(self) -> str:
-        """A name with wildcards."""
+        """Read and decode a LIST pattern, which is a mailbox name that may have wildcards."""
         return self._name(self.string(_PATTERN))
 
     def _name(self, raw: bytes) -> str:
@@ -172,7 +184,10 @@ class Scanner:
         return normalize_inbox(name)
 
     def listed(self, one: Callable[[], T], empty: bool = False) -> list[T]:
-        """(one one one)."""
+        """Read a parenthesized list, calling `read_item` for each of its items.
+
+        An empty list is accepted only if `allow_empty` is true.
+        """
         self.expect(b"(")
         found: list[T] = []
         if empty and self.skip(b")"):
@@ -180,21 +195,21 @@ class Scanner:
         while True:
             found.append(one())
             if len(found) > LIST_MAX:
-                raise BadError("The list is too long")
+                raise BadError("List has too many items")
             if self.skip(b")"):
                 return found
             self.space()
 
     def one_or_listed(self, one: Callable[[], T]) -> list[T]:
-        """One or (one one)."""
+        """Read either a single item or a parenthesized list of items, and return them as a list."""
         return self.listed(one) if self.peek(b"(") else [one()]
 
     def numbers(self, by_uid: bool) -> Numbers:
-        """A set of sequence numbers or UIDs."""
+        """Read a set of sequence numbers or UIDs, such as 1:3,5 or $."""
         if self.skip(b"$"):
             return Numbers((), by_uid, saved=True)
         ranges = []
-        for part in self._match(_SET, "a set of numbers").split(b","):
+        for part in self._match(_SET, "a sequence set").split(b","):
             first, _, last = part.partition(b":")
             one = _number_or_star(first)
             other = _number_or_star(last) if last else one
@@ -202,15 +217,15 @@ class Scanner:
         return Numbers(tuple(ranges), by_uid)
 
     def is_set(self) -> bool:
-        """Whether a set of numbers comes next."""
+        """Return whether a set of sequence numbers or UIDs comes next."""
         return self.peek(b"$") or _SET.match(self._line, self._at) is not None
 
     def date(self) -> date:
-        """1-Feb-1994, in quotes or not."""
+        """Read a date such as 1-Feb-1994, which may be quoted."""
         return _date(_decoded(self.astring()))
 
     def date_time(self) -> datetime:
-        """A day with a time and a zone, in quotes."""
+        """Read a quoted date with a time and a zone, such as "01-Feb-1994 12:00:00 +0100"."""
         found = _DATE_TIME.match(_decoded(self.string()))
         if not found:
             raise BadError("Expected a date and time")
@@ -221,7 +236,7 @@ class Scanner:
             clock = (int(found[2]), int(found[3]), min(int(found[4]), 59))
             return datetime(day.year, day.month, day.day, *clock, tzinfo=timezone(offset))
         except ValueError:
-            raise BadError("Invalid time") from None
+            raise BadError("Invalid time or time zone") from None
 
 
 def normalize_inbox(name: str) -> str:
@@ -234,7 +249,7 @@ def _decoded(raw: bytes) -> str:
     try:
         return raw.decode("utf-8")
     except UnicodeDecodeError:
-        raise BadError("Invalid UTF-8") from None
+        raise BadError("String is not valid UTF-8") from None
 
 
 def _number_or_star(raw: bytes) -> int:

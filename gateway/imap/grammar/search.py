@@ -11,7 +11,7 @@ from datetime import date
 from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar.scanner import Numbers, Scanner
 
-# Operators and parentheses count too. Parsing cannot yield, and so many take about 20 ms.
+# This bounds the time for parsing a search. Operators and parentheses count as keys.
 KEYS_MAX = 4_096
 CHARSETS = ("US-ASCII", "UTF-8")
 _FLAGS = ("ANSWERED", "DELETED", "DRAFT", "FLAGGED", "SEEN")
@@ -21,7 +21,7 @@ _DATES = (
     *("SAVEDBEFORE", "SAVEDON", "SAVEDSINCE"),
 )
 _OPERAND_COUNTS = {"NOT": 1, "OR": 2}
-_OBJECT_ID = re.compile(r"[A-Za-z0-9_-]{1,255}")  # RFC 8474 section 7
+_OBJECT_ID = re.compile(r"[A-Za-z0-9_-]{1,255}")  # RFC 8474 section 7 defines this syntax.
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class BadCharsetError(NoError):
         super().__init__(f"Supported charsets are {supported}", f"BADCHARSET ({supported})")
 
 
-# This stands for the keys of a command with SAVE and an unsupported charset. The handler refuses
+# This stands for the keys of a command with SAVE and an unsupported charset. The handler rejects
 # that command, because it has to empty the saved result (RFC 5182 section 2.1).
 BAD_CHARSET = Key("BADCHARSET")
 
@@ -107,7 +107,7 @@ def search_key(words: Scanner) -> Key:
 
 
 def _close_operators(words: Scanner, stack: list[_OpenOperator]) -> None:
-    """Replace each operator that is complete with its key."""
+    """Replace each operator on the parser stack that has all its operands with a search key."""
     while len(stack) > 1:
         top = stack[-1]
         count = _OPERAND_COUNTS.get(top.name)
@@ -130,7 +130,8 @@ def _negate(key: Key) -> Key:
 
 def _flatten(root: Key) -> Key:
     """Merge each OR within an OR, and each AND within an AND, into the outer key."""
-    order: list[tuple[Key, int]] = []  # Each key that remains, with the number of its operands.
+    # This holds each remaining key with the number of its operands.
+    order: list[tuple[Key, int]] = []
     pending = [root]
     while pending:
         key = pending.pop()
@@ -197,13 +198,16 @@ def _parse_object_id(words: Scanner, name: str) -> Key:
 
 def _parse_interval(words: Scanner, name: str) -> Key:
     seconds = words.number(2**40)
-    if not seconds:  # RFC 5032 section 3
+    if not seconds:  # RFC 5032 section 3 requires a positive interval.
         raise BadError(f"{name} requires an interval of at least one second")
     return Key(name, number=seconds)
 
 
 def _parse_modseq(words: Scanner, name: str) -> Key:
-    """Skip the entry name and type, because all flags of a message share one MODSEQ."""
+    """Parse the argument of a MODSEQ search key.
+
+    The optional entry name and type are skipped, because all flags of a message share one MODSEQ.
+    """
     if words.peek(b'"'):
         words.string()
         words.space()

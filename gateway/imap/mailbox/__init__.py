@@ -1,1 +1,1 @@
-"""Mailboxes as IMAP has them: names, flags, sequence numbers."""
+"""The IMAP view of mailboxes: names, flags, sequence numbers and cached indexes."""

@@ -14,7 +14,7 @@ from mailraft.v1 import mailbox_pb2
 from mailraft.wire import limits
 
 DEFAULTS_CREATED = "imap-default-mailboxes"
-# A subscription outlives its mailbox (RFC 9051 section 6.3.7), so it needs a place of its own.
+# A subscription outlives its mailbox (RFC 9051 section 6.3.7), so it is stored separately.
 _SUBSCRIBED_PREFIX = "imap-subscribed:"
 # The remaining attributes are reserved for keyword spellings and for DEFAULTS_CREATED.
 SUBSCRIPTIONS_MAX = limits.ATTRIBUTES_MAX - keywords.ATTRIBUTES_MAX - 1
@@ -31,7 +31,10 @@ def subscriptions(inbox: mailbox_pb2.Mailbox) -> list[str]:
 
 
 async def add_subscriptions(mail: AsyncClient, account: str, paths: Sequence[str]) -> None:
-    """Subscribe names that have no mailbox. Raises NoError if only some of them fit."""
+    """Subscribe to names that have no mailbox.
+
+    If the attributes of INBOX cannot hold all names, store those that fit and raise NoError.
+    """
     keys = [_SUBSCRIBED_PREFIX + path for path in paths[: limits.ATTRIBUTES_MAX]]
 
     def add(attributes: dict[str, str]) -> None:
@@ -46,7 +49,7 @@ async def add_subscriptions(mail: AsyncClient, account: str, paths: Sequence[str
 
 
 async def remove_subscription(mail: AsyncClient, account: str, path: str) -> None:
-    """Remove a name from those that are subscribed independently of a mailbox."""
+    """Remove the subscription to a name that is stored independently of a mailbox."""
     wanted = _SUBSCRIBED_PREFIX + names.normalize(path)
 
     def remove(attributes: dict[str, str]) -> None:
@@ -60,7 +63,10 @@ async def remove_subscription(mail: AsyncClient, account: str, path: str) -> Non
 async def update(
     mail: AsyncClient, account: str, change: Callable[[dict[str, str]], None]
 ) -> dict[str, str]:
-    """Apply a change to the attributes with compare-and-swap, and return the result."""
+    """Apply `change` to the attributes of INBOX with compare-and-swap, and return the result.
+
+    Raises NoError if concurrent writers make all attempts fail.
+    """
     for _ in range(_ATTEMPTS_MAX):
         inbox = await mail.get_mailbox(
             account, MailboxRole.INBOX, consistency=Consistency.LINEARIZABLE

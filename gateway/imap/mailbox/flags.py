@@ -1,4 +1,7 @@
-r"""Flags of IMAP and keywords of the store: \Seen is $seen (RFC 8621 section 4.1.1)."""
+r"""Conversion between IMAP flags and the keywords of the store.
+
+For example, the flag \Seen is stored as the keyword $seen (RFC 8621 section 4.1.1).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,8 @@ SYSTEM = {
     SEEN: "\\Seen",
 }
 _KEYWORDS = {flag.lower(): keyword for keyword, flag in SYSTEM.items()}
-# The store has them in lower case. These are registered so, and some clients compare letters.
+# The store keeps keywords in lower case. These keywords have a well-known spelling, and some
+# clients compare them case-sensitively.
 _SPELLED = {
     each.lower(): each
     for each in (
@@ -28,33 +32,36 @@ _SPELLED = {
 
 
 def told(keywords: Iterable[str], deleted: bool = False) -> list[str]:
-    """What a client is told."""
+    """Convert the stored keywords and the deleted marker of a message to IMAP flag names."""
     found = [SYSTEM.get(each) or _SPELLED.get(each, each) for each in keywords]
     return [*found, DELETED] if deleted else found
 
 
 def written(keywords: Sequence[str], deleted: bool) -> bytes:
-    """The same as a list of IMAP."""
+    """Format stored keywords and the deleted marker as a parenthesized IMAP flag list."""
     return _written(deleted, *keywords[:])
 
 
-@functools.lru_cache(maxsize=256)  # most messages have the same few
+@functools.lru_cache(maxsize=256)  # Most messages have one of a few flag combinations.
 def _written(deleted: bool, *keywords: str) -> bytes:
     return f"({' '.join(told(keywords, deleted))})".encode()
 
 
 def read(listed: bytes) -> list[str]:
-    """The flags in what was `written`."""
+    """Return the flag names in a parenthesized list that `format_list` has produced."""
     return listed[1:-1].decode().split()
 
 
 def own(told: Iterable[str]) -> set[str]:
-    """Those that users made."""
+    """Return the keywords among the given flag names, leaving out the system flags."""
     return {each for each in told if not each.startswith("\\")}
 
 
 def kept(flags: Iterable[str]) -> tuple[list[str], bool]:
-    r"""Keywords for the store, and whether \Deleted is among the flags. \Recent is nobody's."""
+    r"""Convert IMAP flags to keywords of the store, and return whether \Deleted is among them.
+
+    \Recent is ignored, because clients cannot set it. Raises NoError for an unknown system flag.
+    """
     keywords, deleted = [], False
     for flag in flags:
         lower = flag.lower()
@@ -64,7 +71,7 @@ def kept(flags: Iterable[str]) -> tuple[list[str], bool]:
             keywords.append(_KEYWORDS[lower])
         elif lower.startswith("\\"):
             if lower != "\\recent":
-                raise NoError(f"There is no flag {flag}", "CANNOT")
+                raise NoError(f"Invalid system flag {flag}", "CANNOT")
         else:
             keywords.append(lower)
     return list(dict.fromkeys(keywords)), deleted

@@ -29,7 +29,7 @@ ROLES = {use.lower(): MailboxRole(number) for number, use in _USES.items()}
 
 
 def is_inbox(mailbox: mailbox_pb2.Mailbox) -> bool:
-    """Return whether this is INBOX, which may have another name in the store."""
+    """Return whether a mailbox is INBOX, which may have another name in the store."""
     return int(mailbox.role) == MailboxRole.INBOX
 
 
@@ -143,7 +143,10 @@ async def create(
 
 
 async def ensure_exists(mail: AsyncClient, account: str, folders: Folders, path: str) -> str:
-    """Return the id of a superior mailbox, and create it if needed. The top level has no id."""
+    """Return the id of the mailbox at `path`, creating it and its superiors if necessary.
+
+    An empty path stands for the top level, and has an empty id.
+    """
     if not path:
         return ""
     if existing := folders.get(path):

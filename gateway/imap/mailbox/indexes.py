@@ -1,7 +1,7 @@
-"""What a gateway remembers of mailboxes: their UIDs, and small values of their messages.
+"""The gateway's cache of mailboxes: their UIDs, and small values of their messages.
 
-It is a cache. Each command first learns the mailbox's MODSEQ from a majority of nodes, and uses an
-index only once that has taken in all changes up to there.
+Each command first reads the MODSEQ of the mailbox from a majority of the nodes. It uses an index
+only after all changes up to that MODSEQ have been applied to the index.
 """
 
 from __future__ import annotations
@@ -17,14 +17,15 @@ from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.v1 import change_pb2, mailbox_pb2, message_service_pb2
 from mailraft.wire import limits
 
-PAGES_MAX: Final = 10  # of changes: an index that is further behind begins anew
-# Of memory, about: for an index, for a range of UIDs, and for a value beside its bytes.
+# An index that is behind by more pages of changes than this is cleared and rebuilt.
+PAGES_MAX: Final = 10
+# These estimate the memory overhead of an index, of a UID range and of a cached value.
 _INDEX_BYTES, _RANGE_BYTES, _VALUE_BYTES = 2_000, 130, 120
 
 Change = change_pb2.MailboxChange | message_service_pb2.KeywordChange
 """The UID, MODSEQ and flags of a changed message, from a change listing or from a write."""
 
-# All other values stay as long as their UID does.
+# Only these values can change. All others are constant for the lifetime of a UID.
 CHANGING: Final[dict[str, Callable[[Change], bytes]]] = {
     "FLAGS": lambda change: flags.written(change.keywords, change.deleted),
     "MODSEQ": lambda change: b"(%d)" % change.modseq,
@@ -45,7 +46,7 @@ class Index:
         self.clear()
 
     def clear(self) -> None:
-        """Forgets everything."""
+        """Discard all cached UIDs and values of the mailbox."""
         self.ranges: uids.Ranges | None = None
         self.first_unseen: int | None = None
         self._columns: dict[str, dict[int, bytes]] = {}
@@ -53,28 +54,39 @@ class Index:
 
     @property
     def size_bytes(self) -> int:
-        """Of memory, about."""
+        """The estimated memory use of the index in bytes."""
         return _INDEX_BYTES + _RANGE_BYTES * len(self.ranges or ()) + self._columns_bytes
 
     def column(self, name: str) -> Mapping[int, bytes]:
-        """The values of that name by UID. Good until the next await."""
+        """Return the cached values with the given name, by UID.
+
+        The mapping is valid only until the caller's next await.
+        """
         return self._columns.get(name, {})
 
     def keep(self, columns: Mapping[str, Mapping[int, bytes]], modseq: int) -> None:
-        """modseq: of the index before they were read. They may lack a change that came since."""
+        """Add values that were read from the store to the index.
+
+        `modseq` is the MODSEQ that the index had before the values were read. If the index has
+        advanced since, flags and MODSEQs are discarded, because they may be out of date.
+        """
         for name, values in columns.items():
             if name not in CHANGING or modseq == self.modseq:
                 self._put(name, values)
         self._used(self)
 
     def keep_uids(self, ranges: uids.Ranges, first_unseen: int | None, modseq: int) -> None:
-        """Likewise."""
+        """Cache the UID ranges and the first unseen UID, if the index is still at `modseq`."""
         if modseq == self.modseq:
             self.ranges, self.first_unseen = ranges, first_unseen
             self._used(self)
 
     async def catch_up(self, mail: AsyncClient, modseq: int) -> None:
-        """To a MODSEQ that the store has told. Costs nothing if any connection was there before."""
+        """Bring the index up to a MODSEQ that the store has reported for the mailbox.
+
+        This needs no request if another connection has already done so. The index is cleared if the
+        changes are too many or no longer available.
+        """
         if self.modseq < modseq and (self._columns or self.ranges is not None):
             since = until = self.modseq
             changed: list[Change] = []
@@ -99,7 +111,10 @@ class Index:
         self._used(self)
 
     def take_in(self, since: int, until: int, changes: Iterable[Change], gone: uids.Ranges) -> None:
-        """All changes behind a MODSEQ, up to the last page. Not if they leave a gap, or are old."""
+        """Apply all changes and expunges between the MODSEQs `since` and `until` to the index.
+
+        They are ignored if they would leave a gap, or if the index already includes them.
+        """
         if not since <= self.modseq < until:
             return
         if not since and self.modseq:  # A listing from MODSEQ 0 does not report expunges.
@@ -135,7 +150,10 @@ class Index:
 
 
 class Indexes:
-    """Of all mailboxes. Beyond max_bytes those are emptied that were not used for longest."""
+    """The cached indexes of all mailboxes, within one memory limit.
+
+    Above `max_bytes`, the least recently used indexes are cleared.
+    """
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes, self._bytes = max_bytes, 0
@@ -148,7 +166,7 @@ class Indexes:
         return self._all.setdefault(key, Index(account, mailbox, self._used))
 
     def _used(self, index: Index) -> None:
-        if index.size_bytes > self._max_bytes // 2:  # one mailbox shall not push out all others
+        if index.size_bytes > self._max_bytes // 2:  # One large mailbox must not evict all others.
             index.clear()
         self._bytes += index.size_bytes - self._sizes.pop(index, 0)
         self._sizes[index] = index.size_bytes

@@ -22,7 +22,7 @@ _NOT_NET_UNICODE = re.compile(f"\\A\ufeff|[\ufdd0-\ufdef{_NONCHARACTERS}]")
 
 
 def normalize(path: str) -> str:
-    """Return the name in Unicode Normalization Form C."""
+    """Return a mailbox name in Unicode Normalization Form C."""
     if path.isascii():
         return path
     return SEPARATOR.join(
@@ -32,12 +32,12 @@ def normalize(path: str) -> str:
 
 
 def is_text(path: str) -> bool:
-    """Return whether the name is free of control characters and line separators."""
+    """Return whether a mailbox name is free of control characters and line separators."""
     return not _FORBIDDEN.search(path)
 
 
 def validate(path: str) -> str:
-    """Return the normalized name. Raises NoError if no mailbox can have it."""
+    """Return a mailbox name in normalized form. Raises NoError if the name is not valid."""
     if not is_text(path):
         raise NoError("Mailbox name has control characters or an invalid encoding", "CANNOT")
     if _NOT_NET_UNICODE.search(path):

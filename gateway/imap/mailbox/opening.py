@@ -1,4 +1,7 @@
-"""What SELECT tells beyond a mailbox's record, at the cost of what changed since the last time."""
+"""Finds the UIDs and the first unseen message of a mailbox for SELECT.
+
+With a cached index, the cost depends only on the changes since the index was last used.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,9 @@ from mailraft.gateway.imap.mailbox.selected import Selected
 from mailraft.v1 import mailbox_pb2
 from mailraft.v1.search_pb2 import FilterList, MessageFilter
 
-# The first unseen message is a hint, and not worth a long search: at each end of the mailbox so
-# many seen ones are looked at, and at its new end so many unseen ones.
+# The first unseen message is only a hint, and is not worth a long search. At most SEEN_MAX seen
+# messages are searched at each end of the mailbox, and at most UNSEEN_MAX unseen ones at its newer
+# end.
 SEEN_MAX: Final = 500
 UNSEEN_MAX: Final = 2_000
 
@@ -19,17 +23,21 @@ UNSEEN_MAX: Final = 2_000
 async def read(
     mail: AsyncClient, selected: Selected, mailbox: mailbox_pb2.Mailbox
 ) -> tuple[uids.Ranges, int]:
-    """The UIDs of a mailbox that was read just now, without those that went since. And the first
-    that is not seen, 0 if none was found.
+    """Return the UID ranges of a mailbox and the UID of its first unseen message.
+
+    `mailbox` must have been read just before. Messages that were expunged since then may be left
+    out. The UID is 0 if no unseen message was found.
     """
     index = selected.index
     await index.catch_up(mail, mailbox.highest_modseq)
     ranges, unseen = index.ranges, index.first_unseen
-    if ranges is None and mailbox.total_messages == mailbox.uid_next - 1:  # so none ever went
+    # No message was ever expunged from this mailbox.
+    if ranges is None and mailbox.total_messages == mailbox.uid_next - 1:
         ranges = [(1, mailbox.total_messages)] if mailbox.total_messages else []
     if ranges is None:
         ranges = uids.joined(await mail.list_uids(selected.account, mailbox.id))
-    ranges = uids.without(ranges, [(mailbox.uid_next, 2**32)])  # these come as news
+    # Newer messages are reported later, as untagged updates.
+    ranges = uids.without(ranges, [(mailbox.uid_next, 2**32)])
     if not mailbox.unseen_messages or not ranges:
         unseen = None
     elif mailbox.unseen_messages == mailbox.total_messages:
@@ -45,7 +53,8 @@ async def _first_unseen(
 ) -> int:
     async def between(first: int, last: int) -> uids.Ranges:
         span = known.uid(max(first, 1)), known.uid(min(last, len(known)))
-        later = MessageFilter(modseq_min=selected.modseq + 1)  # those were not counted
+        # The count of unseen messages does not include later changes.
+        later = MessageFilter(modseq_min=selected.modseq + 1)
         conditions = [
             MessageFilter(uid_set=selected.uid_sets([span])[0]),
             MessageFilter(not_keyword=flags.SEEN),

@@ -18,7 +18,10 @@ _INBOX_PREFIX = re.compile(r"(i|in|inb|inbo|inbox)(?=[*%/])", re.IGNORECASE | re
 
 
 class Patterns:
-    """The patterns of one command. Matching a name takes time linear in its length."""
+    """The compiled patterns of a LIST or LSUB command.
+
+    Matching a mailbox name takes time linear in the length of the name.
+    """
 
     def __init__(self, reference: str, patterns: Sequence[str]) -> None:
         canonical = _accept_within_limits(reference, patterns)

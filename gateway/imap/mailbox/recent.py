@@ -1,4 +1,4 @@
-r"""The flag \Recent, which IMAP4rev1 has and rev2 has not (RFC 3501 section 2.3.2)."""
+r"""Tracks the \Recent flag, which only IMAP4rev1 has (RFC 3501 section 2.3.2)."""
 
 from __future__ import annotations
 

@@ -15,18 +15,19 @@ from mailraft.gateway.imap.mailbox.recent import Key
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import limits
 
-KEYWORDS_MAX = 1_000  # that are offered without a message that has them
-RANGES_MAX = 10_000  # of one request about UIDs
+KEYWORDS_MAX = 1_000  # A session stops adding keywords to its FLAGS response when it has this many.
+RANGES_MAX = 10_000  # This limits the number of UID ranges in one request to the store.
 
 
 @dataclass(slots=True)
 class News:
-    """What changed since the client was told last."""
+    """The changes to the selected mailbox since the session last read them from the store."""
 
     arrived: uids.Ranges = field(default_factory=list)
     vanished: uids.Ranges = field(default_factory=list)
     changed: list[Change] = field(default_factory=list)
-    own: list[int] = field(default_factory=list)  # UIDs that the client changed itself
+    # These are the UIDs of the messages that the client changed itself.
+    own: list[int] = field(default_factory=list)
 
 
 class Selected:
@@ -34,7 +35,7 @@ class Selected:
 
     `modseq` is the point up to which changes were read from the store. Some of them may not have
     been sent yet: an expunged message keeps its sequence number until an EXPUNGE response is
-    allowed (`gone`), and flag changes wait for the end of a FETCH (`pending_flags`).
+    allowed (`pending_expunges`), and flag changes wait for the end of a FETCH (`pending_flags`).
     """
 
     def __init__(
@@ -44,26 +45,29 @@ class Selected:
         self.index, self.read_only = index, read_only
         self.uid_validity, self.uid_next = mailbox.uid_validity, mailbox.uid_next
         self.modseq = mailbox.highest_modseq
-        self.keywords = flags.own(flags.told(mailbox.keywords_in_use))  # that the client knows
-        self.met_keywords: set[str] = set()  # by all who have it open at this gateway
+        # These keywords have been announced to this client.
+        self.keywords = flags.own(flags.told(mailbox.keywords_in_use))
+        # All sessions of this gateway that have selected the mailbox share this set.
+        self.met_keywords: set[str] = set()
         self.map = uids.UidMap()
-        self.recent: uids.Ranges = []  # of this client alone
+        self.recent: uids.Ranges = []  # These messages are recent for this session only.
         self.gone: uids.Ranges = []
         self.pending_flags: dict[int, Change] = {}
-        self.pending_arrivals: uids.Ranges = []  # New messages that NOTIFY has yet to report.
+        self.pending_arrivals: uids.Ranges = []  # NOTIFY has yet to report these new messages.
         # The client has received all expunges, and all flag changes, up to these MODSEQs.
         self.expunges_modseq = self.flags_modseq = self.modseq
         # No MODSEQ that was sent since the last tagged response is higher than this one.
         self.exposed_modseq = 0
         self.saved: uids.Ranges = []
-        # What this client was told of its own changes: UID to MODSEQ.
+        # This maps the UID of each message that the client changed to the MODSEQ of that change,
+        # which needs no further response.
         self.told: dict[int, int] = {}
         # The changes of the running command, if they are provably the only ones since `modseq`.
         self.sole_changes: Sequence[Change] = ()
 
     @property
     def key(self) -> Key:
-        """Names it among all mailboxes, as long as its UIDs are valid."""
+        """The key that identifies this mailbox among all mailboxes while its UIDs are valid."""
         return self.account, self.mailbox_id, self.uid_validity
 
     @property
@@ -72,11 +76,11 @@ class Selected:
         return min(self.expunges_modseq, self.flags_modseq)
 
     def note_modseq(self, modseq: int) -> None:
-        """Record a MODSEQ that a response may carry."""
+        """Record that a response may send this MODSEQ to the client."""
         self.exposed_modseq = max(self.exposed_modseq, modseq)
 
     def meet(self, told: Iterable[str]) -> None:
-        """Flags that a message has: all clients are to offer the keywords among them."""
+        """Record the keywords among a message's flags, so that all sessions announce them."""
         if len(self.met_keywords) < KEYWORDS_MAX:
             self.met_keywords |= flags.own(told)
 
@@ -90,12 +94,17 @@ class Selected:
             self.sole_changes = changes
 
     async def news(self, mail: AsyncClient) -> News:
-        """Everything that was acknowledged to anybody before this call."""
+        """Read the changes to the mailbox since the previous call, with a linearizable read.
+
+        The result includes every write that was acknowledged before this call. Raises ByeError if
+        the mailbox or the account was deleted, or if the change history has expired.
+        """
         news = News()
         try:
             await self._read_changes(mail, news)
         except errors.StateTooOldError:
-            # After a restore, or a silence of weeks. A client knows how to begin anew.
+            # This occurs after a restore, or after weeks without a command. The client reconnects
+            # and resynchronizes.
             raise ByeError(
                 "The change history of the mailbox has expired; select it again"
             ) from None
@@ -230,7 +239,7 @@ class Selected:
         view: MessageView,
         level: Consistency = Consistency.SESSION,
     ) -> AsyncIterator[Sequence[message_pb2.Message]]:
-        """Those of the messages that are still there, by UID."""
+        """Yield pages with the messages in the UID ranges that still exist, in UID order."""
         for uid_set in self.uid_sets(ranges):
             token = ""
             while True:
@@ -247,25 +256,28 @@ class Selected:
     async def messages(
         self, mail: AsyncClient, ranges: uids.Ranges, view: MessageView
     ) -> AsyncIterator[message_pb2.Message]:
-        """The same one by one."""
+        """Yield each message in the UID ranges that still exists, in UID order."""
         async for page in self.pages(mail, ranges, view):
             for message in page:
                 yield message
 
     def membership(self, message: message_pb2.Message) -> message_pb2.Membership:
-        """Of a message that was found by its UID."""
+        """Return the UID, MODSEQ and deleted marker that a message has in the selected mailbox.
+
+        The message must have been read from this mailbox.
+        """
         for each in message.memberships[:]:
             if each.mailbox_id == self.mailbox_id:
                 return each
-        raise AssertionError("it is in the mailbox")
+        raise AssertionError("the message is not in the selected mailbox")
 
     def write_batches(self, ranges: uids.Ranges) -> Iterator[common_pb2.UidSet]:
-        """Split the messages into sets that the store changes atomically, one command each."""
+        """Split UID ranges into sets that the store can each change in one atomic write."""
         for batch in uids.batches(ranges, limits.MESSAGES_PER_COMMAND_MAX):
             yield from self.uid_sets(batch)
 
     def uid_sets(self, ranges: uids.Ranges) -> list[common_pb2.UidSet]:
-        """For calls about these messages, as few as the store allows."""
+        """Convert UID ranges to as few UidSet messages as the store's request limit allows."""
         return [
             common_pb2.UidSet(
                 mailbox_id=self.mailbox_id,

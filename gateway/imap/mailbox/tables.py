@@ -1,4 +1,7 @@
-"""Small values of many messages: from the mailbox's index, and what that lacks from the store."""
+"""Reads small values of many messages, such as flags and sizes, as tables.
+
+The values come from the mailbox index, and those that are not cached come from the store.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,12 @@ from mailraft.gateway.imap.message import values
 from mailraft.gateway.imap.message.content import AT_ONCE, Content, of_each
 
 ROWS_MAX: Final = 1_000
-ROWS_OF_CONTENT_MAX: Final = 2 * AT_ONCE  # who sends a mail chooses how long these values are
+# These tables are smaller, because the sender of a message controls the size of their values.
+ROWS_OF_CONTENT_MAX: Final = 2 * AT_ONCE
 
 
 class Table(NamedTuple):
-    """Rising UIDs, and by name a value for each."""
+    """Values of several messages: ascending UIDs, and one column per value name in that order."""
 
     uids: list[int]
     columns: dict[str, list[bytes]]
@@ -28,7 +32,10 @@ class Table(NamedTuple):
 async def read(
     mail: AsyncClient, selected: Selected, ranges: uids.Ranges, names: Collection[str]
 ) -> AsyncIterator[Table]:
-    """Of those that are still there, and at least as new as the connection's last news."""
+    """Yield tables with the named values of the messages in the UID ranges that still exist.
+
+    The values are at least as recent as the last changes that the session has read.
+    """
     await selected.index.catch_up(mail, selected.modseq)
     long = any(each in values.OF_CONTENT and each != values.SIZE for each in names)
     most = ROWS_OF_CONTENT_MAX if long else ROWS_MAX
@@ -43,11 +50,11 @@ async def read(
             selected.note_modseq(selected.index.modseq)
         yield table
         if len(some) == most:
-            await asyncio.sleep(0)  # other connections get their turn
+            await asyncio.sleep(0)  # Yield to other connections between full tables.
 
 
 async def sizes(mail: AsyncClient, selected: Selected, ranges: uids.Ranges) -> dict[int, int]:
-    """RFC822.SIZE by UID."""
+    """Return the RFC822.SIZE of each existing message in the UID ranges, by UID."""
     found: dict[int, int] = {}
     async for table in read(mail, selected, ranges, [values.SIZE]):
         found.update(zip(table.uids, map(int, table.columns[values.SIZE]), strict=True))
@@ -61,7 +68,7 @@ async def _completed(
     columns = {name: index.column(name) for name in names}
     known = {name: {uid: of[uid] for uid in some if uid in of} for name, of in columns.items()}
     lacking = [name for name in names if len(known[name]) < len(some)]
-    if CHANGING.keys() & lacking:  # flags and their MODSEQ must be of one moment
+    if CHANGING.keys() & lacking:  # Flags and their MODSEQ must come from the same read.
         lacking = list({*lacking, *CHANGING})
     missing = {uid for of in known.values() for uid in some if uid not in of}
     found = await _from_store(mail, selected, uids.runs(sorted(missing)), lacking)
@@ -76,7 +83,7 @@ async def _completed(
 async def _from_store(
     mail: AsyncClient, selected: Selected, ranges: uids.Ranges, names: Sequence[str]
 ) -> dict[str, dict[int, bytes]]:
-    # The session may have forgotten this account, and flags that were old would stay so.
+    # The client session may no longer track this account, and stale flags would stay in the cache.
     changing = any(name in CHANGING for name in names)
     level = Consistency.LINEARIZABLE if changing else Consistency.SESSION
     found: dict[str, dict[int, bytes]] = {name: {} for name in names}

@@ -1,4 +1,4 @@
-"""UIDs as ranges, and the sequence numbers that follow from them. Pure."""
+"""Pure functions on sets of UIDs as ranges, and the mapping of UIDs to sequence numbers."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ _BISECT_RATIO = 8  # Bisection is faster if one list is this many times as long 
 _END = (2**64, 2**64)
 
 Ranges = list[tuple[int, int]]
-"""Inclusive, ascending, not overlapping, not touching."""
+"""A set of numbers as inclusive, ascending ranges that neither overlap nor are adjacent."""
 
 
 def joined(ranges: Iterable[tuple[int, int]]) -> Ranges:
-    """Any ranges in order, those that overlap or touch as one."""
+    """Sort arbitrary inclusive ranges, and merge those that overlap or are adjacent."""
     found: Ranges = []
     for first, last in sorted(ranges):
         if found and first <= found[-1][1] + 1:
@@ -28,12 +28,15 @@ def joined(ranges: Iterable[tuple[int, int]]) -> Ranges:
 
 
 def of(uids: Iterable[int]) -> Ranges:
-    """Single numbers as ranges."""
+    """Convert numbers in any order to ascending, merged ranges."""
     return runs(sorted(set(uids)))
 
 
 def added(ranges: Ranges, more: Ranges) -> Ranges:
-    """What is in either; quick where the second has nothing new but at the end."""
+    """Return the union of two range lists.
+
+    This is fast if the second list only adds numbers near the end of the first.
+    """
     if not ranges or not more:
         return [*ranges, *more]
     new = without(more, common(ranges, more))
@@ -42,7 +45,10 @@ def added(ranges: Ranges, more: Ranges) -> Ranges:
 
 
 def common(one: Ranges, other: Ranges) -> Ranges:
-    """What is in both, at the cost of the shorter and of what is found."""
+    """Return the intersection of two range lists.
+
+    The cost depends mainly on the lengths of the shorter list and of the result.
+    """
     few, many = sorted((one, other), key=len)
     if len(few) * _BISECT_RATIO > len(many) > _BISECT_RATIO:
         return _merge_common(few, many)
@@ -57,7 +63,7 @@ def common(one: Ranges, other: Ranges) -> Ranges:
 
 
 def _merge_common(one: Ranges, other: Ranges) -> Ranges:
-    """Intersect two lists of similar length in one pass, which is faster than bisection."""
+    """Intersect two range lists of similar length in one pass, which is faster than bisection."""
     found: Ranges = []
     others = iter(other)
     low, high = next(others)
@@ -72,13 +78,13 @@ def _merge_common(one: Ranges, other: Ranges) -> Ranges:
 
 
 def cut(ranges: Ranges, first: int, last: int) -> Ranges:
-    """From the first of these numbers that is meant to the last, counted from 1."""
+    """Return the numbers at positions `first` to `last` in the ranges, counting from 1."""
     counted = UidMap(ranges)
     return counted.between(first, min(last, len(counted))) if first <= len(counted) else []
 
 
 def without(one: Ranges, other: Ranges) -> Ranges:
-    """What is in the first alone."""
+    """Return the numbers that are in the first range list but not in the second."""
     between: Ranges = []
     begin = 0
     for first, last in other:
@@ -90,22 +96,22 @@ def without(one: Ranges, other: Ranges) -> Ranges:
 
 
 def count(ranges: Ranges) -> int:
-    """How many numbers there are in them."""
+    """Return how many numbers the ranges contain."""
     return sum(last - first + 1 for first, last in ranges)
 
 
 def each(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
-    """Every number, rising."""
+    """Iterate over every number in the ranges, in the order of the ranges."""
     return chain.from_iterable(range(first, last + 1) for first, last in ranges)
 
 
 def written(ranges: Iterable[tuple[int, int]]) -> str:
-    """As a set of IMAP: 1:3,5."""
+    """Format ranges as an IMAP sequence set, such as 1:3,5."""
     return ",".join(f"{first}:{last}" if last > first else f"{first}" for first, last in ranges)
 
 
 def runs(numbers: Iterable[int]) -> Ranges:
-    """In the order they have: those that follow each other as one range."""
+    """Group consecutive numbers into ranges, without sorting the numbers."""
     found: Ranges = []
     first = last = None
     for number in numbers:
@@ -127,17 +133,20 @@ def batches(ranges: Ranges, size: int) -> Iterator[Ranges]:
 
 
 def paired(flat: Sequence[int]) -> Ranges:
-    """From the form of the store: first, last, first, last."""
+    """Convert the store's flat list (first, last, first, last, ...) to merged ranges."""
     return joined(zip(flat[::2], flat[1::2], strict=True))
 
 
 def flat(ranges: Iterable[tuple[int, int]]) -> list[int]:
-    """Into the form of the store."""
+    """Convert ranges to the store's flat list (first, last, first, last, ...)."""
     return [number for pair in ranges for number in pair]
 
 
 class UidMap:
-    """The messages of a mailbox as a client knows them: the first has sequence number 1."""
+    """Maps between the UIDs and the sequence numbers of the messages that a client knows.
+
+    The message with the lowest UID has sequence number 1.
+    """
 
     def __init__(self, ranges: Iterable[tuple[int, int]] = ()) -> None:
         self._set(joined(ranges))
@@ -152,18 +161,18 @@ class UidMap:
 
     @property
     def last(self) -> int:
-        """The highest UID, 0 if there is none."""
+        """The highest UID in the map, or 0 if the map is empty."""
         return self._lasts[-1] if self._lasts else 0
 
     def number(self, uid: int) -> int:
-        """The sequence number of a UID, 0 if it is not there."""
+        """Return the sequence number of a UID, or 0 if the UID is not in the map."""
         at = bisect_left(self._lasts, uid)
         if at == len(self._lasts) or uid < self.ranges[at][0]:
             return 0
         return self._before[at] + uid - self.ranges[at][0] + 1
 
     def numbers(self, ranges: Ranges) -> Ranges:
-        """The sequence numbers of UIDs that are all there."""
+        """Convert UID ranges to ranges of sequence numbers. All UIDs must be in the map."""
         found: Ranges = []
         lasts, before, at = self._lasts, self._before, 0
         begin, end = 1, 0
@@ -179,7 +188,7 @@ class UidMap:
         return [*found, (begin, end)] if end else []
 
     def each_number(self, rising: Sequence[int]) -> Sequence[int]:
-        """The same one by one."""
+        """Return the sequence number of each of the ascending UIDs, which must be in the map."""
         if rising:
             span = range(self.number(rising[0]), self.number(rising[-1]) + 1)
             if len(span) == len(rising):
@@ -187,20 +196,20 @@ class UidMap:
         return [self.number(uid) for uid in rising]
 
     def uid(self, number: int) -> int:
-        """The UID of a sequence number that exists."""
+        """Return the UID of the message with the given sequence number, which must exist."""
         at = bisect_right(self._before, number - 1) - 1
         return self.ranges[at][0] + number - 1 - self._before[at]
 
     def between(self, first: int, last: int) -> Ranges:
-        """The UIDs of sequence numbers, which exist."""
+        """Return the UIDs of the messages with the existing sequence numbers `first` to `last`."""
         return common(self.ranges, [(self.uid(first), self.uid(last))])
 
     def add(self, ranges: Ranges) -> None:
-        """New messages."""
+        """Add the UIDs of new messages to the map."""
         if ranges:
             self._set(added(self.ranges, ranges))
 
     def remove(self, ranges: Ranges) -> None:
-        """Messages that went."""
+        """Remove the UIDs of expunged messages from the map, which renumbers the later messages."""
         if ranges:
             self._set(without(self.ranges, ranges))
