@@ -324,6 +324,8 @@ class Connection(MailboxSession):
             if removes and "QRESYNC" in self.enabled:
                 text = f"[HIGHESTMODSEQ {self.selected.synchronized_modseq}] {text}"
         if not isinstance(command, c.Idle):
-            took = self.shared.metrics.commands.labels(type(command).__name__)
+            took = self.shared.metrics.commands.labels(
+                type(command).__name__.removesuffix("Command")
+            )
             took.observe(time.monotonic() - began_s)
         return text

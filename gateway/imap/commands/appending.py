@@ -166,7 +166,7 @@ async def _replace(connection: Connection, command: c.Replace) -> str:
     selected.sole_changes = ()
     await expunge_originals(connection, uid_set, appended)
     connection.out.untagged("OK ", _format_append_result(appended))
-    return "Replaced"
+    return "REPLACE completed"
 
 
 HANDLERS: dict[type, Handler] = {c.Append: _append, c.Replace: _replace}

@@ -50,7 +50,7 @@ async def _store(connection: Connection, command: c.Store) -> str:
         if not by_uid:
             numbers = selected.map.numbers(numbers)
         return f"[MODIFIED {uids.written(numbers)}] Conditional STORE failed"
-    return "Stored"
+    return "STORE completed"
 
 
 async def _modify(
@@ -97,7 +97,7 @@ async def _expunge(connection: Connection, command: c.Expunge) -> str:
     selected = connection.writable()
     ranges = selected.map.ranges if command.uids is None else selected.find(command.uids)
     await expunge_deleted(connection, ranges)
-    return "Expunged"
+    return "EXPUNGE completed"
 
 
 async def expunge_deleted(connection: Connection, ranges: uids.Ranges) -> None:

@@ -164,7 +164,7 @@ async def _move(transfer: _Transfer, ranges: uids.Ranges) -> str:
         # If a batch fails, the earlier ones stay moved, and the client needs their new UIDs.
         if transfer.new_uids:
             transfer.connection.out.untagged(f"OK {transfer.response_code()} Moved")
-    return "Moved" if transfer.new_uids else "No messages to move"
+    return "MOVE completed" if transfer.new_uids else "No messages to move"
 
 
 HANDLERS: dict[type, Handler] = {c.Copy: _copy_or_move}

@@ -56,7 +56,7 @@ async def _fetch(connection: Connection, command: c.Fetch) -> str:
             connection.out.untagged("VANISHED (EARLIER) ", uids.written(gone))
     if await send_messages(connection, ranges, items, seen) < uids.count(ranges):
         return "[EXPUNGEISSUED] Some of the requested messages no longer exist"
-    return "Fetched"
+    return "FETCH completed"
 
 
 async def send_messages(

@@ -90,7 +90,7 @@ async def _close(connection: Connection, command: c.Close) -> str:
         with suppress(errors.MailboxNotFoundError):  # A deleted mailbox has nothing to expunge.
             await expunge_deleted(connection, selected.map.ranges)
     connection.selected = None
-    return "Closed"
+    return "CLOSE completed" if command.expunge else "UNSELECT completed"
 
 
 HANDLERS: dict[type, Handler] = {c.Select: _select, c.Close: _close}
