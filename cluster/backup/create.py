@@ -1,4 +1,4 @@
-"""Takes a backup: every shard at an applied index, from a replica that has time for it."""
+"""Takes a backup, reading each shard at one applied index, preferably from a follower."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors
 
 TRIES, PAUSE_S = 5, 1.0
-# Shards at a time, on different nodes.
+# The number of shards that are read concurrently, from different nodes.
 CONCURRENT = 8
 
 Tell = Callable[[int], None]
@@ -43,12 +43,14 @@ async def create(
     tell: Tell = lambda _: None,
     locked: bool = False,
 ) -> Manifest:
-    """A new backup of the cluster; its manifest is what makes it one, and is put last.
+    """Take a new backup of the cluster and return its manifest.
 
-    full: do not take over the bodies of the newest one. bytes_per_s: of a node. tell: bytes read.
-    locked: the caller holds the store's lock.
+    The manifest is written last, because its existence marks the backup as complete. With `full`,
+    the bodies of the previous backup are not reused. `bytes_per_s` limits the read rate per node,
+    and `on_progress` is called with the number of bytes read. `locked` means that the caller
+    already holds the store's lock.
 
-    Raises StoreBusyError, MailraftError (a shard could not be read), DamagedBackupError.
+    Raises StoreBusyError, DamagedBackupError, or MailraftError if a shard cannot be read.
     """
     lock: AbstractContextManager[None] = nullcontext() if locked else store.lock()
     with lock:
@@ -63,7 +65,8 @@ async def create(
         cluster_map = cluster_pb2.ClusterMap()
         cluster_map.CopyFrom(nodes.map)
         versions = {each.shard.group: each.configuration_version for each in done}
-        for each in cluster_map.shards:  # a shard that was just forced is ahead of the map
+        # After a recent forced recovery, a shard's version may be ahead of the map.
+        for each in cluster_map.shards:
             each.configuration_version = versions.get(each.id, each.configuration_version)
         manifest = Manifest(
             id=new_id(began_ms),
@@ -82,7 +85,7 @@ async def create(
 
 
 def new_id(began_ms: int) -> str:
-    """Sorts by time, and two of one second differ."""
+    """Generate a backup ID that sorts by time and is unique even within one second."""
     began = dt.datetime.fromtimestamp(began_ms / 1000, dt.UTC)
     return f"b-{began:%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
 
@@ -90,12 +93,12 @@ def new_id(began_ms: int) -> str:
 @dataclass(frozen=True, slots=True)
 class _Done:
     shard: ShardBackup
-    new_bytes: int  # stored for it
+    new_bytes: int  # The bytes that were added to the store.
     configuration_version: int
 
 
 class _OtherHistoryError(Exception):
-    """The shard is in another history than the one whose bodies were to be taken over."""
+    """The shard had a forced recovery since the parent backup, whose bodies cannot be reused."""
 
 
 async def _shard(
@@ -106,7 +109,7 @@ async def _shard(
     tell: Tell,
     group: int,
 ) -> _Done:
-    """From another replica if one breaks off."""
+    """Back up one shard, retrying with another replica if a read fails."""
     candidates = nodes.replicas(group, leader_first=False)
     before = parent
     for attempt in range(TRIES):
@@ -125,7 +128,7 @@ async def _shard(
                     raise errors.from_rpc_error(error) from error
                 raise
         await asyncio.sleep(PAUSE_S)
-    raise AssertionError("the last try raises")
+    raise AssertionError("unreachable: the last attempt raises")
 
 
 async def _read(
@@ -138,7 +141,10 @@ async def _read(
     bytes_per_s: int,
     tell: Tell,
 ) -> _Done:
-    """Raises _OtherHistoryError."""
+    """Read one shard from one node into the store.
+
+    Raises _OtherHistoryError if the parent backup cannot be used.
+    """
     before = parent.shard(group) if parent is not None else None
     request = pb.ReadShardRequest(
         group=group,

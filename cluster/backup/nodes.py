@@ -1,4 +1,4 @@
-"""What a backup asks of the nodes of a cluster."""
+"""The client for the BackupService of a cluster's nodes, used by backups and restores."""
 
 from __future__ import annotations
 
@@ -26,41 +26,44 @@ from mailraft.wire import errors
 from mailraft.wire.channels import Channels
 from mailraft.wire.credentials import AnyCredentials
 
-# Of one shard, at the lowest rate that anybody would set.
+# The timeout for reading one shard, which allows for the lowest plausible rate limit.
 READ_SHARD_S_MAX = 12 * 3600.0
 READ_LOG_S_MAX = 120.0
-# Between two responses: a node that hangs must not hold up the archive.
+# The timeout between two responses, so that a hung node cannot stall the archive.
 READ_STEP_S_MAX = 6.0
 CREATE_S_MAX = 15.0
 CONTENTS_S_MAX = 600.0
-# For how long a restore asks again while nobody can answer.
+# How long a restore retries while no replica can respond, and the delay between attempts.
 ANSWER_S_MAX, PAUSE_S = 30.0, 0.5
 
 T = TypeVar("T")
-if TYPE_CHECKING:  # in the stubs of types alone
+if TYPE_CHECKING:  # This class exists only in the type stubs.
     Stub = backup_service_pb2_grpc.BackupServiceAsyncStub
 
 
 @dataclass(slots=True)
 class LogRead:
-    """What a shard's log holds behind an index."""
+    """The entries of a shard's log after a given index, as read from one replica."""
 
     applied_index: int = 0
-    time_ms: int = 0  # what was acknowledged before is in it
+    time_ms: int = 0  # Includes every write acknowledged before this time.
     gap: bool = False
-    configuration_version: int = 0  # of the shard's members: tells the history
+    configuration_version: int = 0  # The membership version, which identifies the history.
     entries: list[raft_pb2.LogEntry] = field(default_factory=list)
 
 
 class ShardRead:
-    """One shard on its way out of a node: what begin() finds out is known before the first row."""
+    """A stream of one shard's rows from a node.
+
+    Call `begin` first to learn its applied position.
+    """
 
     def __init__(
         self, call: grpc.aio.UnaryStreamCall[pb.ReadShardRequest, pb.ReadShardResponse], name: str
     ) -> None:
         self._call, self._name = call, name
         self.applied = AppliedPosition(0, 0, b"")
-        self.configuration_version = 0  # 0: the node's release does not tell
+        self.configuration_version = 0  # 0 if the node's release does not report it.
 
     async def begin(self) -> None:
         first = await self._call.read()
@@ -71,7 +74,10 @@ class ShardRead:
         self.configuration_version = begin.configuration_version
 
     async def rows(self) -> AsyncIterator[tuple[int, Sequence[Row]]]:
-        """(family, rows) of each pack, proven and counted. Raises DamagedBackupError, errors."""
+        """Yield (family, rows) for each pack, verifying checksums and the final totals.
+
+        Raises DamagedBackupError or MailraftError.
+        """
         count = row_count = checksum = 0
         while True:
             response = await self._call.read()
@@ -87,7 +93,9 @@ class ShardRead:
             sent = response.pack
             pack = Pack(sent.number, int(sent.family), sent.row_count, sent.rows, sent.crc32c)
             if sent.number != count:
-                raise DamagedBackupError(f"{self._name}: pack {sent.number} came behind {count}")
+                raise DamagedBackupError(
+                    f"{self._name}: received pack {sent.number}, expected pack {count}"
+                )
             yield pack.family, rows_in(self._name, pack)
             count += 1
             row_count += sent.row_count
@@ -102,7 +110,7 @@ class ShardRead:
 
 
 class Nodes:
-    """Asks the nodes of a cluster map."""
+    """Calls the BackupService of the nodes in a cluster map. Use it as an async context manager."""
 
     def __init__(
         self,
@@ -110,11 +118,14 @@ class Nodes:
         credentials: AnyCredentials,
         look: Callable[[], Awaitable[cluster_pb2.ClusterMap]] | None = None,
     ) -> None:
-        """look: for who works on while nodes come and go; see renew()."""
+        """Create the client.
+
+        Long-running users pass `fetch_map`, which `refresh_map` calls to follow membership changes.
+        """
         self.map, self._look = cluster_map, look
         self._channels = Channels(credentials, PEER_OPTIONS)
-        self._silent: set[int] = set()  # did not answer when they were asked for a log last
-        # A node lets one backup read at a time.
+        self._silent: set[int] = set()  # The nodes whose last log read failed.
+        # A node serves only one backup read at a time.
         self.turns = defaultdict[int, asyncio.Lock](asyncio.Lock)
 
     async def __aenter__(self) -> Self:
@@ -124,7 +135,7 @@ class Nodes:
         await self._channels.close()
 
     async def renew(self) -> None:
-        """Look at the map again; go on with the one that there is where nobody tells it."""
+        """Fetch the cluster map again, keeping the current one if that fails."""
         if self._look is None:
             return
         with suppress(errors.MailraftError):
@@ -133,11 +144,14 @@ class Nodes:
 
     @property
     def groups(self) -> list[int]:
-        """The mail shards."""
+        """The numbers of the mail shards, excluding the meta group."""
         return [shard.id for shard in self.map.shards if shard.id]
 
     def replicas(self, group: int, *, leader_first: bool) -> list[int]:
-        """Nodes with a replica. The leader has everything first; a follower has more time."""
+        """Return the nodes that have a voting replica of the shard, with the leader first or last.
+
+        The leader is the most up-to-date, whereas a follower is less busy.
+        """
         shard = self._shard(group)
         leader, known = shard.leader.node_id, {node.id for node in self.map.nodes}
         nodes = sorted(
@@ -145,19 +159,22 @@ class Nodes:
             for each in shard.replicas
             if each.role != cluster_pb2.REPLICA_ROLE_LEARNER and each.node_id in known
         )
-        # Not the same follower for every shard.
+        # Rotate the list to spread the shards over the followers.
         turn = group % max(1, len(nodes))
         nodes = nodes[turn:] + nodes[:turn]
         return sorted(nodes, key=lambda node: (node == leader) != leader_first)
 
     def version(self, group: int, node: int, reported: int) -> int:
-        """The configuration version that tells what a node's answer is of; reported: by the node.
+        """Return the membership version of a node's response: the higher of `reported` and the
+        map's.
 
-        Raises UnavailableError for a replica that was given up when another one was forced.
+        Raises UnavailableError if the replica was abandoned in a forced recovery.
         """
         known = self._shard(group).configuration_version
         if reported and times_forced(reported) < times_forced(known):
-            raise errors.UnavailableError(f"the replica of shard {group} on node {node} is out")
+            raise errors.UnavailableError(
+                f"the replica of shard {group} on node {node} was abandoned in a forced recovery"
+            )
         return max(reported, known)
 
     def read_shard(self, node: int, request: pb.ReadShardRequest) -> ShardRead:
@@ -165,13 +182,16 @@ class Nodes:
         return ShardRead(call, f"shard {request.group} from node {node}")
 
     async def read_log(self, group: int, after_index: int, bytes_per_s: int) -> LogRead:
-        """From the first replica that has it. Raises MailraftError when none answers."""
+        """Read a shard's log after an index from the first replica that still has those entries.
+
+        Raises MailraftError if no replica responds.
+        """
         request = pb.ReadLogRequest(group=group, after_index=after_index, bytes_per_s=bytes_per_s)
         failed: errors.MailraftError | None = None
         gap: LogRead | None = None
         nodes = self.replicas(group, leader_first=True)
         for node in sorted(nodes, key=self._silent.__contains__):
-            self._silent.add(node)  # until it answers
+            self._silent.add(node)  # Removed again if the node responds.
             try:
                 found = await self._read_log(node, request)
             except grpc.aio.AioRpcError as error:
@@ -197,7 +217,7 @@ class Nodes:
                     response = await call.read()
             except TimeoutError:
                 call.cancel()
-                raise errors.UnavailableError(f"node {node} does not answer") from None
+                raise errors.UnavailableError(f"node {node} does not respond") from None
             if not isinstance(response, pb.ReadLogResponse):
                 break
             found.entries += response.entries
@@ -219,7 +239,7 @@ class Nodes:
     # ---- restoring
 
     async def know_restoring(self) -> None:
-        """Raises MailraftError unless every node knows CreateRestored."""
+        """Raise MailraftError unless every node supports the CreateRestored RPC."""
         request = pb.CreateRestoredRequest(validate_only=True)
         for node in [each.id for each in self.map.nodes]:
             try:
@@ -229,7 +249,9 @@ class Nodes:
                 raise type(failed)(f"node {node} cannot restore accounts: {failed}") from error
 
     async def contents(self, group: int, account_id: str) -> list[pb.MessageContent] | None:
-        """What an account holds now. None: the node does not know the call."""
+        """Return the hashes of an account's current messages, or None if the node is too old to
+        report them.
+        """
         request = pb.ReadContentsRequest(group=group, account_id=account_id)
 
         async def ask(stub: Stub) -> list[pb.MessageContent] | None:
@@ -246,7 +268,7 @@ class Nodes:
         return await self._answer(group, ask)
 
     async def create_restored(self, group: int, request: pb.CreateRestoredRequest) -> None:
-        """At the leader, wherever it is by then. Raises MailraftError."""
+        """Create a restored account on the shard's current leader. Raises MailraftError."""
 
         async def ask(stub: Stub) -> None:
             await stub.CreateRestored(request, timeout=CREATE_S_MAX)
@@ -254,7 +276,9 @@ class Nodes:
         await self._answer(group, ask)
 
     async def _answer(self, group: int, ask: Callable[[Stub], Awaitable[T]]) -> T:
-        """Of the first replica that gives one, again and again while they elect a leader."""
+        """Send a request to each replica in turn until one succeeds, retrying during a leader
+        election.
+        """
         until_s = time.monotonic() + ANSWER_S_MAX
         while True:
             failed: errors.MailraftError = errors.NoLeaderError(f"shard {group}")

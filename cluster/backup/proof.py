@@ -1,4 +1,4 @@
-"""Checks that a shard can be restored: by the code that restores it, in a temporary engine."""
+"""Checks the rows, bodies and accounts of a shard that was restored into a temporary engine."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from mailraft.node.engine import keys
 from mailraft.node.engine.snapshot import BODY_FAMILY, Pack
 from mailraft.wire import bodies
 
-# What is told by name; the rest is counted.
+# The number of affected accounts to list by name; the rest are only counted.
 NAMED_MAX = 5
 _ORDINAL_END = 2**32 - 1
 
 
 @dataclass(slots=True)
 class Rows:
-    """Counts the rows of a shard as they are loaded."""
+    """Counts the rows of a shard as they are loaded, and checks their order and totals."""
 
     rows: int = 0
     bodies: int = 0
@@ -38,7 +38,10 @@ class Rows:
     _last: tuple[int, bytes] = (0, b"")
 
     def add(self, pack: Pack) -> None:
-        """Raises DamagedBackupError."""
+        """Count the rows of one pack.
+
+        Raises DamagedBackupError if they are damaged or out of order.
+        """
         self.size_bytes += pack.size_bytes
         for key, _ in rows_in(f"pack {pack.number}", pack):
             if (pack.family, key) <= self._last:
@@ -53,17 +56,20 @@ class Rows:
                 self._live += keys.is_blob(key)
 
     def end(self, shard: ShardBackup) -> None:
-        """All of the shard's were added."""
+        """Compare the final counts with the manifest, and record a problem if they differ."""
         counted = self._accounts, self._messages, self._live
         said = shard.accounts, shard.messages, shard.bodies
         if counted != said:
             self.problems.append(
-                f"(accounts, messages, bodies) are {counted}, the manifest says {said}"
+                f"(accounts, messages, bodies) are {counted}, but the manifest records {said}"
             )
 
 
 def unreadable(shard: ShardAt, above: int = 0) -> Iterator[str]:
-    """What of a shard could not be restored. above: only bodies of entries behind this one."""
+    """Yield a description of each problem that would prevent a full restore of the shard.
+
+    Only the bodies of log entries after the index `above` are read.
+    """
     bad: set[tuple[int, int]] = set()
     first = ""
     end = keys.blob(keys.INDEX_END, _ORDINAL_END)
@@ -85,17 +91,19 @@ def unreadable(shard: ShardAt, above: int = 0) -> Iterator[str]:
         named = ", ".join(hit[:NAMED_MAX]) + f" and {len(hit) - NAMED_MAX} more" * (
             len(hit) > NAMED_MAX
         )
-        first = first or "a message says another sha256 or size than its body has"
+        first = first or "the sha256 or size of a message does not match its body"
         yield (
-            f"{len(bad)} bodies cannot be restored, the first: {first}"
-            f" (accounts: {named or 'none any more'})"
+            f"{len(bad)} bodies cannot be restored, the first: {first} (accounts: "
+            f"{named or 'none'})"
         )
 
 
 def _is_whole(shard: ShardAt, account_id: str, bad: set[tuple[int, int]]) -> bool:
-    """Whether each message has a body that was not found bad, and is the one it names."""
+    """Return whether every message of the account has an undamaged body with the right hash and
+    size.
+    """
     was = account_at(shard, account_id)
-    assert was is not None, "it was listed"
+    assert was is not None, "the account was just listed"
     for message in was.messages:
         at = message.body.index, message.body.ordinal
         row = shard.view.get(keys.blob(*at))
@@ -106,7 +114,10 @@ def _is_whole(shard: ShardAt, account_id: str, bad: set[tuple[int, int]]) -> boo
 
 
 def check_bodies(entry: Entry) -> None:
-    """Those that came with an archived entry, against its commands. Raises DamagedBackupError."""
+    """Verify the bodies of an archived entry against the hashes in its commands.
+
+    Raises DamagedBackupError.
+    """
     if entry.kind is not EntryKind.COMMAND:
         return
     for command in command_pb2.CommandBatch.FromString(entry.payload).commands:
@@ -120,7 +131,7 @@ def check_bodies(entry: Entry) -> None:
             except bodies.BodyCorruptError as error:
                 raise DamagedBackupError(f"{where}: {error}") from error
             if hashlib.sha256(raw).digest() != body.sha256:
-                raise DamagedBackupError(f"{where} has another sha256")
+                raise DamagedBackupError(f"{where} has the wrong sha256")
 
 
 def _new_bodies(command: command_pb2.Command) -> Iterator[command_pb2.NewBody]:

@@ -1,4 +1,4 @@
-"""Removes backups, and what no kept one needs."""
+"""Removes old backups, and the chunks and log segments that no remaining backup needs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mailraft.internal.v1 import backup_service_pb2 as pb
 
 @dataclass(frozen=True, slots=True)
 class Pruned:
-    """What was, or would be, removed."""
+    """What a prune removed, or would remove in a dry run."""
 
     backups: tuple[str, ...]
     chunks: int
@@ -23,14 +23,15 @@ class Pruned:
 
 
 def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = False) -> Pruned:
-    """Keep the newest `keep` backups (at least one), what they consist of, and the log behind the
-    oldest of them.
+    """Remove everything except the newest `keep` backups, their chunks, and the log after the
+    oldest.
 
-    Raises StoreBusyError; DamagedBackupError when a manifest cannot be read: then nothing is
-    removed, since it cannot be known what it needs.
+    At least one backup is kept. Raises StoreBusyError if the store is locked. Raises
+    DamagedBackupError, and removes nothing, if a manifest cannot be read, because its chunks are
+    then unknown.
     """
     with store.lock():
-        everything = backups(store)  # of other clusters too: chunks are shared
+        everything = backups(store)  # Chunks are shared between clusters.
         own = [each for each in everything if each.cluster_id == cluster_id]
         gone = own[: -max(1, keep)]
         kept = [each for each in everything if each not in gone]
@@ -42,7 +43,8 @@ def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = Fal
         freed = sum(sizes[name] for name in chunks)
         freed += sum(manifest_sizes[name] for name in [*segments, *(each.name for each in gone)])
         if not dry_run:
-            # Manifests first: what is left of a prune that broke off is found by the next one.
+            # Delete manifests first. If the prune is interrupted, the next one removes the orphaned
+            # files.
             for name in [*(each.name for each in gone), *segments, *chunks]:
                 store.delete(name)
     return Pruned(
@@ -51,7 +53,10 @@ def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = Fal
 
 
 def _segments(store: BackupStore, cluster_id: str, kept: list[Manifest]) -> list[str]:
-    """Those that lie wholly below the oldest kept backup. The last one says how far all reach."""
+    """Return the segments that lie entirely before the oldest kept backup.
+
+    The last segment is always kept, because it records how far each shard is archived.
+    """
     if not kept:
         return []
     floor = {
@@ -71,8 +76,9 @@ def _segments(store: BackupStore, cluster_id: str, kept: list[Manifest]) -> list
 
 
 def _below(shard: pb.ShardLog, floor: Reach) -> bool:
-    """Whether no kept backup is continued by it. Where a shard was forced, an index may be given
-    again above the floor.
+    """Return whether no kept backup needs this part of a segment.
+
+    Histories are compared first, because a forced recovery may reuse indexes.
     """
     reach = reach_of(shard)
     if shard.configuration_version and reach.history != floor.history:

@@ -1,4 +1,4 @@
-"""Archives the log of a cluster as it grows, and takes backups when they are due."""
+"""Continuously archives the Raft log of a cluster, and takes base backups on a schedule."""
 
 from __future__ import annotations
 
@@ -22,53 +22,60 @@ from mailraft.wire import errors
 log = logging.getLogger(__name__)
 
 POLL_S = 2.0
-# A segment is put this often; earlier when it holds so much.
+# A segment is written at this interval, or earlier if the buffer reaches this size.
 SEGMENT_S = 10.0
 SEGMENT_BYTES = 16 * 1024 * 1024
-# Shards that are asked at a time.
+# The number of shards that are polled concurrently.
 CONCURRENT = 8
-# Why a backup is taken.
-BEGIN, GAP, DUE = "the archive begins", "the log was compacted before it was archived", "it is time"
+# The reasons for taking a base backup, as reported to the user.
+BEGIN, GAP, DUE = (
+    "initial backup",
+    "the log was compacted before it was archived",
+    "scheduled backup",
+)
 FORCED = (
-    "a shard was recovered without its majority; what that lost is archived until here:"
-    " mailraft restore account ACCOUNT --before-recovery"
+    "a shard had a forced recovery; the data that it lost is archived up to this point: "
+    "mailraft restore account ACCOUNT --before-recovery"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """What was archived: told after each segment."""
+    """A progress report that is sent after each write to the archive."""
 
     entries: int
     stored_bytes: int
-    behind_s: float  # of the shard that is archived least; infinite: one was never read
-    failed: dict[int, str]  # why a shard could not be read
+    behind_s: float  # The lag of the furthest-behind shard; infinite if one was never read.
+    failed: dict[int, str]  # The error of each shard that could not be read.
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """When to take a backup besides those that a gap asks for, and how many to keep."""
+    """The interval between scheduled base backups, and the number of backups to keep."""
 
-    every_s: float = 0.0  # 0: never
-    keep: int = 0  # 0: all
+    every_s: float = 0.0  # 0 disables scheduled backups.
+    keep: int = 0  # 0 keeps all backups.
 
 
 @dataclass(slots=True)
 class Stream:
-    """run() until it is cancelled; what it holds is archived then."""
+    """Archives the log of all shards.
+
+    `run` continues until it is cancelled, and then writes the buffered entries.
+    """
 
     nodes: Nodes
     store: BackupStore
-    take: Callable[[], Awaitable[Manifest]]  # a backup
+    take: Callable[[], Awaitable[Manifest]]  # Takes a base backup.
     told: Callable[[Put], None] = lambda _: None
-    took: Callable[[Manifest, str], None] = lambda *_: None  # a backup, and why
+    took: Callable[[Manifest, str], None] = lambda *_: None  # Receives a new backup and its reason.
     schedule: Schedule = field(default_factory=Schedule)
     poll_s: float = POLL_S
     segment_s: float = SEGMENT_S
     bytes_per_s: int = 0
     _archive: Archive = field(init=False)
     _held: dict[int, list[raft_pb2.LogEntry]] = field(default_factory=dict)
-    _reach: dict[int, Reach] = field(default_factory=dict)  # with what is held
+    _reach: dict[int, Reach] = field(default_factory=dict)  # Includes the buffered entries.
     _failed: dict[int, str] = field(default_factory=dict)
     _held_bytes: int = 0
     _put_s: float = 0.0
@@ -77,7 +84,12 @@ class Stream:
         self._archive = Archive(self.store, self.nodes.map.cluster_id)
 
     async def run(self) -> None:
-        """Raises DamagedBackupError; errors of nodes are told and tried again."""
+        """Archive the log until cancelled.
+
+        Node errors are reported and retried.
+
+        Raises DamagedBackupError.
+        """
         await self.begin()
         try:
             while True:
@@ -88,12 +100,14 @@ class Stream:
             self.finish()
 
     async def begin(self) -> None:
-        """Go on where the archive ends, or behind the newest backup; begin with one if need be."""
+        """Resume at the end of the archive or after the newest backup, taking a first backup if
+        needed.
+        """
         self._archive.open()
         self._reach = dict(self._archive.reach)
         self._put_s = time.monotonic()
         known = backups(self.store, self.nodes.map.cluster_id)
-        # A shard that is not archived yet goes on behind the newest backup.
+        # A shard that is not yet archived starts after the newest backup.
         for shard in known[-1].shards if known else ():
             self._reach.setdefault(shard.group, _behind(known[-1], shard))
         missing = set(self.nodes.groups) - self._reach.keys()
@@ -101,7 +115,7 @@ class Stream:
             await self._base(BEGIN, missing or set(self.nodes.groups))
 
     async def step(self) -> None:
-        """Ask every shard once, and put what is due."""
+        """Poll every shard once, then write a segment or take a backup if one is needed."""
 
         async def ask(group: int) -> tuple[int, LogRead | None]:
             return group, await self._read(group)
@@ -124,7 +138,7 @@ class Stream:
             await self._base(DUE, set())
 
     def finish(self) -> None:
-        """Put what is held."""
+        """Write the buffered entries to the archive and report progress."""
         count = sum(map(len, self._held.values()))
         stored = self._archive.add(self._held, self._reach)
         self._held, self._held_bytes, self._put_s = {}, 0, time.monotonic()
@@ -137,13 +151,15 @@ class Stream:
             self._failed[group] = str(error)
             return None
         if _history(read) < self._history(group):
-            self._failed[group] = "a replica answered that was given up when another was recovered"
+            self._failed[group] = (
+                "the response came from a replica that was abandoned in a forced recovery"
+            )
             return None
         self._failed.pop(group, None)
         return read
 
     def _history(self, group: int) -> int:
-        """That is archived."""
+        """Return the history number of the shard's archived position."""
         return self._reach[group].history
 
     def _hold(self, group: int, read: LogRead) -> None:
@@ -156,21 +172,21 @@ class Stream:
             self._held.setdefault(group, []).extend(read.entries)
             self._held_bytes += sum(each.ByteSize() for each in read.entries)
             at = read.entries[-1].index
-        # A replica that is behind what is archived proves nothing.
+        # A replica that lags behind the archive cannot show that the archive is current.
         if read.applied_index >= at:
             self._reach[group] = Reach(at, read.time_ms, read.configuration_version)
 
     async def _base(self, why: str, groups: set[int]) -> None:
-        """A backup, and the archive of these shards goes on behind it."""
+        """Take a base backup, and restart the archive of the given shards from its position."""
         try:
             manifest = await self.take()
         except (StoreBusyError, errors.MailraftError) as error:
             if not self._reach.keys() >= set(self.nodes.groups):
-                raise  # nothing to go on from
-            log.warning("no backup: %s", error)
+                raise  # There is no earlier position to continue from.
+            log.warning("could not take a backup: %s", error)
             return
         if why == FORCED:
-            # Up to when the earlier history is whole: the next head does not tell.
+            # Record how far the previous history is complete, because the next head file will not.
             self._archive.add({}, self._reach, times=True)
         for group in groups:
             shard = manifest.shard(group)

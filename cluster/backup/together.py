@@ -1,4 +1,4 @@
-"""Runs work concurrently, a limited number at a time; the first failure ends all of it."""
+"""Runs async functions with bounded concurrency, cancelling all on the first failure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ T = TypeVar("T")
 
 
 async def together(work: Iterable[Callable[[], Awaitable[T]]], at_a_time: int) -> list[T]:
-    """What each answers, in no order. `work` may be long: it is begun as it is taken."""
+    """Run the functions, at most `limit` at a time, and return their results in completion order.
+
+    `work` is consumed lazily, so it may be long.
+    """
     todo, answers = iter(work), list[T]()
 
     async def worker() -> None:

@@ -1,5 +1,7 @@
-"""Proves that what a store holds can be restored: reads everything, and restores every shard of
-every backup into a temporary engine, with the archived log behind it.
+"""Verifies that a backup store can be restored.
+
+It reads all files, restores each shard of each backup into a temporary engine, and replays the
+archived log that follows.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ _WRONG = (DamagedBackupError, NewerBackupError, NotStoredError, DecodeError)
 
 @dataclass(slots=True)
 class Verified:
-    """What was read, and what is wrong with it."""
+    """The amounts of data that a verification read, and the problems that it found."""
 
     backups: int = 0
     shards: int = 0
@@ -48,9 +50,10 @@ def verify(
     *,
     folder: Path | None = None,
 ) -> Verified:
-    """Every backup (or these), and all of the log. Goes on behind what is damaged.
+    """Verify the backups with the given IDs, or all of them, and the entire archived log.
 
-    folder: where temporary engines lie, one shard at a time.
+    Verification continues after damage is found. Temporary engines are created in `folder`, one
+    shard at a time.
     """
     return _Verifier(store, cluster_id, tell, folder).run(ids)
 
@@ -66,7 +69,7 @@ class _Verifier:
         self._store, self._cluster_id = store, cluster_id
         self._tell, self._folder = tell, folder
         self._found = Verified()
-        # Of each whole segment: up to where it archives each shard.
+        # For each intact segment, the last archived index of each shard.
         self._last: dict[str, dict[int, int]] = {}
 
     def run(self, ids: tuple[str, ...]) -> Verified:
@@ -76,7 +79,7 @@ class _Verifier:
         chosen = [each for each in known if not ids or each.id in ids]
         found.backups = len(chosen)
         if not known and not found.problems:
-            found.problems.append("there is no backup: the log alone cannot be restored")
+            found.problems.append("there is no backup, and the log cannot be restored without one")
         groups = {shard.group for each in chosen for shard in each.shards}
         for group in sorted(groups):
             bases = Bases(known, self._store, group)
@@ -87,7 +90,7 @@ class _Verifier:
         return found
 
     def _manifests(self) -> Iterator[Manifest]:
-        """Those that can be read, oldest first."""
+        """Yield the readable manifests, oldest first, and record problems with the others."""
         readable = []
         for name in manifest_names(self._store, self._cluster_id):
             try:
@@ -105,7 +108,7 @@ class _Verifier:
         yield from sorted(readable, key=Manifest.order)
 
     def _log(self) -> None:
-        """Every segment: its files, its entries, and the bodies that came with them."""
+        """Verify every log segment, with its entries and their bodies, and the head file."""
         for name in segment_names(self._store, self._cluster_id):
             try:
                 shards = read_segment(self._store, name).shards
@@ -127,7 +130,7 @@ class _Verifier:
             self._found.problems.append(str(error))
 
     def _shard(self, bases: Bases, manifest: Manifest, shard: ShardBackup) -> None:
-        """As a backup has it, and then as the log goes on to the next backup, or to its end."""
+        """Verify one shard of a backup, then replay the log up to the next backup or to its end."""
         found, rows, problems = self._found, Rows(), list[str]()
         found.shards += 1
         load = partial(loaded, self._store, manifest, shard.group, folder=self._folder)
@@ -147,7 +150,7 @@ class _Verifier:
             if behind.is_mixed:
                 problems.append(_mixed(bases, behind, clock_ms))
             elif not leads_on:
-                problems.append("the log behind it does not lead to the next backup")
+                problems.append("replaying the log after it does not lead to the next backup")
         except _WRONG as error:
             problems.append(str(error))
         found.problems += [f"{manifest.id} shard {shard.group}: {why}" for why in problems]
@@ -160,7 +163,9 @@ class _Verifier:
         return LogBehind(self._store, base, state.group, trust=trust, names=names)
 
     def _is_right(self, bases: Bases, base: Manifest, state: ShardAt, behind: LogBehind) -> bool:
-        """Apply the log: whether it leads to the next backup."""
+        """Replay the log, and return whether the result matches the next backup, if there is
+        one.
+        """
         following = bases.after(base)
         if following is not None:
             return leads_to(state, behind, following)
@@ -168,7 +173,9 @@ class _Verifier:
         return True
 
     def _names_behind(self, group: int, index: int) -> Iterator[str]:
-        """Segments that may go on behind an index, up to the first damaged one."""
+        """Yield the segments with entries of the shard after `index`, up to the first damaged
+        segment.
+        """
         for name in segment_names(self._store, self._cluster_id):
             if name not in self._last:
                 return
@@ -179,8 +186,10 @@ class _Verifier:
 def _mixed(bases: Bases, behind: LogBehind, clock_ms: int) -> str:
     again = bases.clocks_above(clock_ms)
     return (
-        "the archive went on in another history, since the shard was recovered without its"
-        f" majority under release 0.3.0: times up to {when(clock_ms)} can be restored, later ones"
+        (
+            "the archive continued in another history after a forced recovery under release "
+            f"0.3.0: times up to {when(clock_ms)} can be restored, later ones"
+        )
         + (f" only from {when(again[0])} on" if again else " cannot")
         + f" ({behind.why})"
     )

@@ -1,4 +1,4 @@
-"""Times as commands show them, and take them after --at."""
+"""Formats times for backup output, in the form that --at accepts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import datetime as dt
 
 
 def when(time_ms: int) -> str:
-    """In UTC; the milliseconds where there are any."""
+    """Format Unix milliseconds as an ISO 8601 time in UTC, omitting milliseconds if they are
+    zero.
+    """
     at = dt.datetime.fromtimestamp(time_ms / 1000, dt.UTC)
     exactly = "milliseconds" if time_ms % 1000 else "seconds"
     return at.isoformat(timespec=exactly).replace("+00:00", "Z")

@@ -1,5 +1,5 @@
-"""The controller: what the meta group wants, made true in small steps that can be repeated.
+"""The control plane: brings the cluster to the state that the meta group records.
 
-plan.py and its parts are pure; driver.py asks nodes and carries out what is planned; admin.py and
-jobs.py are the API. Imports cluster.meta, cluster.placement and node's interfaces.
+It works in small, idempotent steps. plan.py and its helpers are pure, controller.py polls the nodes
+and executes the plan, and admin.py and jobs.py implement the API.
 """

@@ -1,4 +1,4 @@
-"""AdminService: asks the meta group to decide, and leaves the doing to the controller."""
+"""Implements AdminService. The meta group records each decision, and the controller executes it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ from mailraft.wire import errors
 
 MOVES_SHOWN_MAX = 1_000
 FINALIZE_TRIES = 3
-HAND_OVER_DEADLINE_S = 2.5  # less than a try of an operator takes: it is not asked for twice
+# This is shorter than an admin client's attempt timeout, so that the transfer is not requested
+# twice.
+HAND_OVER_DEADLINE_S = 2.5
 
 
 class Admin:
@@ -86,8 +88,8 @@ class Admin:
             raise errors.NodeNotFoundError(f"there is no node {request.node_id}")
         if seen.heard(request.node_id):
             raise errors.NodeReachableError(
-                f"node {request.node_id} was heard {seen.silent_s[request.node_id]:.1f} s ago: "
-                "decommission it instead"
+                f"node {request.node_id} responded {seen.silent_s[request.node_id]:.1f} s "
+                "ago: decommission it instead"
             )
         for group in seen.groups:
             _check_majority_without(seen, group, request.node_id)
@@ -123,7 +125,8 @@ class Admin:
             except grpc.aio.AioRpcError as error:
                 raise errors.from_rpc_error(error) from None
         if not to:
-            return admin_pb2.TransferLeadershipResponse()  # its leader chose, and does not tell
+            # The old leader chose the target and does not report it.
+            return admin_pb2.TransferLeadershipResponse()
         hint = cluster_pb2.LeaderHint(shard=request.shard, replica_id=to, node_id=node_of(to))
         return admin_pb2.TransferLeadershipResponse(leader=hint)
 
@@ -174,18 +177,19 @@ class Admin:
             level = level_to_enable(seen, request.feature_level)
             if level == enabled(seen):
                 break
-            # Of the nodes that were asked: none was admitted, or told another version, since then.
+            # The epoch condition ensures that no node was added or reported another version since
+            # the nodes were checked.
             enable = meta_pb2.EnableLevel(feature_level=level)
             command = meta_pb2.MetaCommand(enable_level=enable, if_epoch=seen.map.epoch)
             with contextlib.suppress(errors.EpochMismatchError):
                 await self._decide(request, command, call)
-                await self._look(call)  # so that a status asked from now on shows it
+                await self._look(call)  # Later status requests then show the new level.
                 break
         else:
-            raise errors.NoLeaderError("the map changes all the time: ask again")
+            raise errors.NoLeaderError("the cluster map keeps changing: try again")
         return admin_pb2.FinalizeUpgradeResponse(feature_level=level)
 
-    # ---- inside
+    # ---- helpers ---------------------------------------------------------------------------------
 
     async def _begin(
         self, request: Message, spec: job_pb2.JobSpec, call: Call
@@ -196,7 +200,9 @@ class Admin:
     async def _decide(
         self, request: Message, command: meta_pb2.MetaCommand, call: Call
     ) -> meta_pb2.MetaReply:
-        """Propose it, or only look what it would do (validate_only)."""
+        """Propose a command to the meta group, or only preview its result if `validate_only` is
+        set.
+        """
         command.request_id = request.request_id  # type: ignore[attr-defined]  # each has it
         command.fingerprint = fingerprint(request)
         command.if_epoch = command.if_epoch or getattr(request, "if_epoch", 0)
@@ -209,7 +215,10 @@ class Admin:
         return _known(self._controller.seen)
 
     async def _look(self, call: Call) -> Observed:
-        """As `_seen`, and no older than the call."""
+        """Return an observation of the cluster that started after this call.
+
+        Raises an error unless this node leads the meta group.
+        """
         self._meta.check_leads()
         return _known(await self._controller.look(deadline_s=call.deadline_s))
 
@@ -226,13 +235,14 @@ class Admin:
             Topology(rest, needed)
         except PlacementError as error:
             raise errors.NotEnoughNodesError(
-                f"without node {number} the others cannot hold {needed} replicas apart: {error}"
+                f"without node {number}, the others cannot hold {needed} replicas in "
+                f"separate failure domains: {error}"
             ) from None
 
 
 def _known(seen: Observed | None) -> Observed:
     if seen is None:
-        raise errors.NoLeaderError("the controller does not know the nodes yet: ask again")
+        raise errors.NoLeaderError("the controller has not polled the nodes yet: try again")
     return seen
 
 
@@ -243,6 +253,6 @@ def _check_majority_without(seen: Observed, group: cluster_pb2.Shard, gone: int)
     left = [node for node in voters if node != gone and seen.heard(node)]
     if gone in voters and len(left) <= len(voters) // 2:
         raise errors.QuorumUnavailableError(
-            f"shard {group.id} has {len(left)} of {len(voters)} voters without node {gone}: "
-            "it could not agree to replace it"
+            f"shard {group.id} has {len(left)} of {len(voters)} voters without node {gone}, "
+            "which is not a quorum to replace it"
         )

@@ -1,1 +1,1 @@
-"""What lies in a backup store, and how it is proven."""
+"""The file formats of a backup store and their checksums."""

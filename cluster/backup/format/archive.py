@@ -1,4 +1,6 @@
-"""The log of a cluster in a backup store: segments, and how far it reaches."""
+"""The archived Raft log in a backup store: its segments, and the head file that records how far
+each shard is archived.
+"""
 
 from __future__ import annotations
 
@@ -20,37 +22,44 @@ from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import Entry
 from mailraft.node.consensus.messages import DamagedEntryError, entries_from_wire
 
-# What bodies there are is compressed already.
+# A low level is enough, because message bodies are already compressed.
 ZSTD_LEVEL = 1
-SEGMENT_BYTES_MAX = 1 << 30  # when it is opened: it is closed far below
+SEGMENT_BYTES_MAX = 1 << 30  # The limit for decompression; segments are written far smaller.
 
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """Everything acknowledged before time_ms is archived: that is what lies up to `index`."""
+    """How far a shard is archived: the entries up to `index` include every write that was
+    acknowledged before `time_ms`.
+    """
 
     index: int
-    time_ms: int = 0  # 0: not known
-    configuration_version: int = 0  # of the shard's members then; 0: not known
+    time_ms: int = 0  # 0 if unknown.
+    configuration_version: int = 0  # The shard's membership version at `index`; 0 if unknown.
 
     @property
     def history(self) -> int:
-        """Which one of the shard it is of (history.py)."""
+        """The number of the shard's history that this position belongs to (see history.py)."""
         return history_of(self.index, self.configuration_version)
 
 
 @dataclass(slots=True)
 class Archive:
-    """Of one cluster. One process adds to it at a time."""
+    """Appends to the archived log of one cluster. Only one process may do so at a time."""
 
     store: BackupStore
     cluster_id: str
     reach: dict[int, Reach] = field(default_factory=dict)
     _last_name: str = ""
-    _histories: dict[int, int] = field(default_factory=dict)  # in the last segment
+    # Each shard's history in the last segment.
+    _histories: dict[int, int] = field(default_factory=dict)
 
     def open(self) -> None:
-        """Find out how far it reaches: the last segment was perhaps put without a head."""
+        """Load the archive position of each shard.
+
+        The last segment is read too, because a crash may have prevented the head file from being
+        updated.
+        """
         self.reach = read_head(self.store, self.cluster_id)
         names = segment_names(self.store, self.cluster_id)
         if names:
@@ -58,8 +67,8 @@ class Archive:
             for shard in read_segment(self.store, names[-1]).shards:
                 stored = reach_of(shard)
                 known = self.reach.get(shard.group)
-                # The head does not tell the history. Where there are several, the segment is
-                # right: what is archived twice does no harm.
+                # The head file does not record the history. If the shard has several, trust the
+                # segment, because archiving entries twice is harmless.
                 later = known is not None and known.index > stored.index and not stored.history
                 if known is not None and (later or known.index == stored.index):
                     version = stored.configuration_version
@@ -74,9 +83,10 @@ class Archive:
         *,
         times: bool = False,
     ) -> int:
-        """Put entries of any shards as a segment, then how far all reach now; bytes stored.
+        """Write the entries as one segment, update the head file, and return the segment's size.
 
-        times: put a segment though there are no entries. It keeps what the next head may not.
+        With `force_segment`, a segment is written even without entries, to preserve positions and
+        times that the next head file may overwrite.
         """
         self.reach |= reach
         stored = 0
@@ -105,7 +115,7 @@ class Archive:
         return stored
 
     def _next_name(self) -> str:
-        """Behind the last one, also where a clock was set back."""
+        """Return a segment name that sorts after the last one, even if the clock was set back."""
         prefix = log_of(self.cluster_id)
         last_ms = put_ms(self._last_name) if self._last_name else 0
         time_ms = max(time.time_ns() // 1_000_000, last_ms + 1)
@@ -113,7 +123,7 @@ class Archive:
 
 
 def read_head(store: BackupStore, cluster_id: str) -> dict[int, Reach]:
-    """How far each shard is archived; empty: nothing is. Raises DamagedBackupError."""
+    """Return how far each shard is archived, or {} if nothing is. Raises DamagedBackupError."""
     name = head_of(cluster_id)
     if not store.has(name):
         return {}
@@ -122,12 +132,12 @@ def read_head(store: BackupStore, cluster_id: str) -> dict[int, Reach]:
 
 
 def segment_names(store: BackupStore, cluster_id: str) -> list[str]:
-    """In the order in which they were archived."""
+    """Return the names of a cluster's log segments in the order in which they were archived."""
     return [name for name, _ in store.list(log_of(cluster_id))]
 
 
 def read_segment(store: BackupStore, name: str) -> pb.LogSegment:
-    """Raises DamagedBackupError, NotStoredError."""
+    """Read, verify and decode a log segment. Raises DamagedBackupError or NotStoredError."""
     small = unseal(Kind.SEGMENT, name, store.get(name))
     try:
         return pb.LogSegment.FromString(
@@ -138,17 +148,19 @@ def read_segment(store: BackupStore, name: str) -> pb.LogSegment:
 
 
 def reach_of(shard: pb.ShardLog) -> Reach:
-    """Up to where a shard is archived with this segment."""
+    """Return the position up to which a segment archives one shard."""
     return Reach(shard.last_index, shard.time_ms, shard.configuration_version)
 
 
 def put_ms(name: str) -> int:
-    """When a segment was put."""
+    """Return the time in Unix milliseconds at which a segment was written, from its name."""
     return int(name.rpartition("/")[2].split("-")[0])
 
 
 def proven(name: str, shard: pb.ShardLog) -> list[Entry]:
-    """Raises DamagedBackupError."""
+    """Decode a shard's entries from the segment `name`, checking their checksums and that none is
+    missing. Raises DamagedBackupError.
+    """
     try:
         entries = entries_from_wire(shard.entries)
     except DamagedEntryError as error:

@@ -1,7 +1,8 @@
-"""Rows of a shard cut into files, and read back.
+"""Splits the rows of a shard into content-addressed chunk files, and reads them back.
 
-State is cut where a hash of the key says, so that a stretch of rows that did not change gives the
-same chunk in the next backup. Bodies are cut by size: they are taken over by their log positions.
+State rows are split at boundaries chosen by a hash of the key, so that an unchanged range of rows
+produces the same chunk in the next backup. Body rows are split by size, because they are reused by
+log position instead.
 """
 
 from __future__ import annotations
@@ -32,14 +33,16 @@ from mailraft.wire.bodies import ZSTD_LEVEL
 
 CHUNK_BYTES_MIN = 64 * 1024
 CHUNK_BYTES_MAX = 4 * 1024 * 1024
-# One key in so many ends a chunk of state, once it is large enough.
+# On average one key in this many ends a state chunk, once the chunk has its minimum size.
 CUT_ONE_IN = 256
 
 Row = tuple[bytes, bytes]
 
 
 class ShardWriter:
-    """Takes a shard's rows in order, and puts what the store has not."""
+    """Receives a shard's rows in key order and writes the chunks that the store does not have
+    yet.
+    """
 
     def __init__(
         self, store: BackupStore, group: int, applied: AppliedPosition, parent: ShardBackup | None
@@ -57,10 +60,11 @@ class ShardWriter:
         self.new_bytes = 0
 
     def add(self, family: int, key: bytes, value: bytes) -> None:
-        """The next row, its key without group and generation."""
+        """Add the next row. The key must not include the group and generation prefix."""
         if family == BODY_FAMILY:
             index, _ = keys.relative_body_position(key)
-            # All bodies of an entry lie in one chunk: so chunks can be told apart by indexes.
+            # All bodies of one log entry go into the same chunk, so that chunks have disjoint index
+            # ranges.
             full = self._size_bytes >= CHUNK_BYTES_MAX and index != self._last_index
             if full or self._kind is Kind.STATE:
                 self._end()
@@ -75,7 +79,7 @@ class ShardWriter:
                 self._end()
 
     def finish(self) -> ShardBackup:
-        """Every row was added."""
+        """Write the last chunk and return the shard's part of the manifest."""
         self._end()
         taken_over = [chunk for chunk, live in zip(self._parents, self._live, strict=True) if live]
         return ShardBackup(
@@ -109,7 +113,7 @@ class ShardWriter:
         self._size_bytes += len(row)
 
     def _end(self) -> None:
-        """Put the rows that wait, if there are any."""
+        """Write the buffered rows as a chunk, if there are any."""
         if not self._rows:
             return
         rows = b"".join(self._rows)
@@ -126,7 +130,10 @@ class ShardWriter:
 
 
 def read_chunk(store: BackupStore, kind: Kind, chunk: Chunk) -> bytes:
-    """Its rows as they travel, proven. Raises DamagedBackupError, NotStoredError."""
+    """Read a chunk and return its verified rows in snapshot encoding.
+
+    Raises DamagedBackupError or NotStoredError.
+    """
     data = unseal(kind, chunk.name, store.get(chunk.name))
     try:
         rows = (
@@ -137,14 +144,17 @@ def read_chunk(store: BackupStore, kind: Kind, chunk: Chunk) -> bytes:
     except zstandard.ZstdError:
         rows = b""
     if hashlib.sha256(rows).hexdigest() != chunk.sha256 or len(rows) != chunk.size_bytes:
-        raise DamagedBackupError(f"{chunk.name} holds other rows than its name says")
+        raise DamagedBackupError(f"the contents of {chunk.name} do not match the hash in its name")
     return rows
 
 
 def packs(
     store: BackupStore, shard: ShardBackup, tell: Callable[[int], None] = lambda _: None
 ) -> Iterator[Pack]:
-    """A shard as a snapshot of it travels. Raises DamagedBackupError, NotStoredError."""
+    """Yield the chunks of a shard backup as snapshot packs.
+
+    Raises DamagedBackupError or NotStoredError.
+    """
     number = 0
     both = (
         (STATE_FAMILY, Kind.STATE, shard.state),
@@ -158,7 +168,7 @@ def packs(
 
 
 def rows_in(name: str, pack: Pack) -> list[Row]:
-    """Raises DamagedBackupError."""
+    """Decode the rows of a snapshot pack. Raises DamagedBackupError, with `name` in its message."""
     try:
         return rows_of(pack)
     except SnapshotDamagedError as error:

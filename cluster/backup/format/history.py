@@ -1,9 +1,9 @@
-"""Which history of a shard a position in its log belongs to. Pure.
+"""Determines which history of a shard a log position belongs to.
 
-Where a majority was lost for good, one replica was forced to go on alone (docs/decisions/0020).
-What only the others had is lost, and numbers that it had given, log positions among them, may stand
-for other mail now. So two numbers say the same only within one history: it is told by how often the
-shard was forced.
+After a permanent loss of quorum, one replica is forced to continue alone (docs/decisions/0020).
+Entries that only the other replicas had are lost, and the log positions and IDs that they used may
+be reused for other mail. Positions and IDs are therefore comparable only within one history, which
+is numbered by the count of forced recoveries.
 """
 
 from __future__ import annotations
@@ -12,5 +12,5 @@ from mailraft.node.consensus import forcing
 
 
 def history_of(index: int, configuration_version: int) -> int:
-    """By a position in the log, and the version of the members that were in force there."""
+    """Return the history number of a log index, given the membership version in force there."""
     return max(forcing.history_of(index), forcing.times_forced(configuration_version))

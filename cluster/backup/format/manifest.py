@@ -1,4 +1,4 @@
-"""What a backup says of itself, and where it lies. Pure."""
+"""The manifest that describes a backup, and the names of a cluster's files in the store."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mailraft.cluster.errors import ClusterError, ExitCode
 
 
 class BackupNotFoundError(ClusterError):
-    """No backup of that id, or none at all."""
+    """The store has no backup with the given ID, or no backup at all."""
 
     exit_code = ExitCode.NOT_FOUND
     reason = "BACKUP_NOT_FOUND"
@@ -22,7 +22,10 @@ class BackupNotFoundError(ClusterError):
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """Rows of one family that lie in one file. `last_index`: of bodies, the last entry's."""
+    """One file of rows from one column family.
+
+    For bodies, `first_index` and `last_index` give the range of log entries that they came from.
+    """
 
     sha256: str
     rows: int
@@ -37,32 +40,32 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class ShardBackup:
-    """One shard at one applied index."""
+    """The backup of one shard at one applied index."""
 
     group: int
     index: int
     term: int
     digest: str
-    clock_ms: int  # of the state: the highest time of any command in it
+    clock_ms: int  # The highest timestamp of any command applied to the state.
     accounts: int
     messages: int
-    bodies: int  # that the state knows
+    bodies: int  # The number of bodies that the state references.
     state: tuple[Chunk, ...]
     body_chunks: tuple[Chunk, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """A backup of a whole cluster."""
+    """The description of one backup of an entire cluster."""
 
     id: str
     cluster_id: str
     release: str
     began_ms: int
     ended_ms: int
-    parent: str  # whose bodies it takes over; empty: a full one
-    new_bytes: int  # stored for it
-    cluster_map: dict[str, Any] = field(default_factory=dict)  # as protobuf's JSON
+    parent: str  # The ID of the backup whose bodies are reused; empty for a full backup.
+    new_bytes: int  # The bytes that this backup added to the store.
+    cluster_map: dict[str, Any] = field(default_factory=dict)  # In protobuf's JSON encoding.
     settings: dict[str, Any] = field(default_factory=dict)
     shards: tuple[ShardBackup, ...] = ()
 
@@ -72,7 +75,7 @@ class Manifest:
 
     @property
     def size_bytes(self) -> int:
-        """Of all rows."""
+        """The uncompressed size of all rows in the backup."""
         return sum(chunk.size_bytes for chunk in self.chunks())
 
     def chunks(self) -> Iterator[Chunk]:
@@ -84,28 +87,35 @@ class Manifest:
         return next((each for each in self.shards if each.group == group), None)
 
     def configuration_version(self, group: int) -> int:
-        """Of a shard's members, as the map has it; 0: it does not say."""
+        """Return a shard's membership version from the saved cluster map, or 0 if it has none."""
         for each in self.cluster_map.get("shards", ()):
             if int(each.get("id", 0)) == group:
                 return int(each.get("configurationVersion", 0))
         return 0
 
     def order(self) -> tuple[int, list[tuple[int, int]], str]:
-        """To sort by, oldest first. Of two with the same time the one that is further is newer."""
+        """Return the key that sorts backups from oldest to newest.
+
+        If two have the same start time, the one with the later log positions is newer.
+        """
         reached = [(self.history(each.group), each.index) for each in self.shards]
         return self.began_ms, reached, self.id
 
     def history(self, group: int) -> int:
-        """Which one of a shard it has (history.py).
+        """Return the number of the shard's history that this backup contains (see history.py).
 
-        A stream of release 0.3.0 that ran while the shard was forced said the one before.
+        A `backup stream` of release 0.3.0 that ran during a forced recovery recorded the previous
+        history instead.
         """
         shard = self.shard(group)
         return history_of(shard.index if shard else 0, self.configuration_version(group))
 
     @property
     def keeps_histories_apart(self) -> bool:
-        """Earlier releases took over bodies of another history, where there was one."""
+        """Whether the backup is from release 0.4 or later.
+
+        Earlier releases could wrongly reuse bodies from a different history.
+        """
         numbers = [int(each) for each in self.release.split(".")[:2] if each.isdecimal()]
         return numbers >= [0, 4]
 
@@ -114,14 +124,17 @@ class Manifest:
 
 
 def taken_over(parent: Manifest | None, group: int, history: int) -> ShardBackup | None:
-    """What a new backup of this history may take bodies from; None: it has to read all."""
+    """Return the parent's shard backup if a new backup of this history may reuse its bodies.
+
+    Returns None if all bodies must be read.
+    """
     if parent is None or parent.history(group) != history:
         return None
     return parent.shard(group) if parent.keeps_histories_apart or not history else None
 
 
 def decode(name: str, sealed: bytes) -> Manifest:
-    """Raises DamagedBackupError, NewerBackupError."""
+    """Verify and parse a manifest file. Raises DamagedBackupError or NewerBackupError."""
     fields = json.loads(unseal(Kind.MANIFEST, name, sealed))
     fields["shards"] = tuple(_shard(each) for each in fields["shards"])
     found = Manifest(**fields)
@@ -143,7 +156,10 @@ def head_of(cluster_id: str) -> str:
 
 
 def backups(store: BackupStore, cluster_id: str = "") -> list[Manifest]:
-    """Of one cluster, or of all in the store; oldest first. Raises DamagedBackupError."""
+    """Read the manifests of one cluster, or of all clusters in the store, oldest first.
+
+    Raises DamagedBackupError.
+    """
     found = [decode(name, store.get(name)) for name in manifest_names(store, cluster_id)]
     return sorted(found, key=Manifest.order)
 
@@ -154,14 +170,17 @@ def manifest_names(store: BackupStore, cluster_id: str = "") -> list[str]:
 
 
 def only_cluster(store: BackupStore) -> str:
-    """The cluster whose backups the store holds. Raises BackupNotFoundError if it is not one."""
+    """Return the ID of the only cluster in the store.
+
+    Raises BackupNotFoundError if there are none or several.
+    """
     ids = sorted({name.split("/")[1] for name, _ in store.list("clusters/")})
     if len(ids) == 1:
         return ids[0]
     if not ids:
-        raise BackupNotFoundError("the store holds no backup", "make one: mailraft backup create")
+        raise BackupNotFoundError("the store holds no backup", "create one: mailraft backup create")
     raise BackupNotFoundError(
-        f"the store holds backups of {len(ids)} clusters", f"name one with --of: {', '.join(ids)}"
+        f"the store holds backups of {len(ids)} clusters", f"select one with --of: {', '.join(ids)}"
     )
 
 

@@ -1,4 +1,4 @@
-"""Every file of a backup: a line that says what it is and proves the rest. Pure."""
+"""The envelope of every backup file: a header line with the file's kind and SHA-256 checksum."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _HEAD_MAX = 256
 
 
 class Kind(enum.StrEnum):
-    """What a file holds."""
+    """The kind of content in a backup file."""
 
     MANIFEST = "manifest"
     STATE = "state"
@@ -23,24 +23,27 @@ class Kind(enum.StrEnum):
 
 
 class DamagedBackupError(ClusterError):
-    """A file of a backup is not what was written, or is missing."""
+    """A backup file is damaged or missing."""
 
     reason = "BACKUP_DAMAGED"
 
 
 class NewerBackupError(ClusterError):
-    """A later release wrote it."""
+    """A backup file was written in the format of a later release."""
 
     reason = "BACKUP_TOO_NEW"
 
 
 def seal(kind: Kind, data: bytes) -> bytes:
-    """The file that holds `data`."""
+    """Return `data` with the header line that identifies and checksums it."""
     return _line(kind, data) + data
 
 
 def unseal(kind: Kind, name: str, sealed: bytes) -> bytes:
-    """What a file holds, proven. Raises DamagedBackupError, NewerBackupError."""
+    """Verify a backup file's header and return its contents.
+
+    Raises DamagedBackupError or NewerBackupError.
+    """
     end = sealed.find(b"\n", 0, _HEAD_MAX) + 1
     data = sealed[end:]
     if end and sealed[:end] == _line(kind, data):
@@ -49,7 +52,8 @@ def unseal(kind: Kind, name: str, sealed: bytes) -> bytes:
     form = words[1].decode("ascii", "replace") if len(words) == 4 else ""
     if words[:1] == [_MAGIC] and form.isdecimal() and FORMAT < int(form) < 100:
         raise NewerBackupError(
-            f"{name} has format {form}, this release knows {FORMAT}", "use the release that made it"
+            f"{name} has format {form}, but this release supports only format {FORMAT}",
+            "use the release that created it",
         )
     raise DamagedBackupError(f"{name} is damaged", "restore it from a copy of the store")
 

@@ -1,4 +1,7 @@
-"""Where backups lie: names and bytes. A folder is one place; an object store can be another."""
+"""The storage interface for backups, and its implementation on a local directory.
+
+The interface is small enough to be implemented on an object store too.
+"""
 
 from __future__ import annotations
 
@@ -13,61 +16,70 @@ from typing import Protocol
 from mailraft.cluster import private
 from mailraft.cluster.errors import ClusterError, ExitCode
 
-_HIDDEN = "."  # what is being written, and the lock
+_HIDDEN = "."  # The name prefix of temporary files and of the lock file.
 
 
 class StoreBusyError(ClusterError):
-    """Something else changes the same store."""
+    """Another process holds the lock of the backup store."""
 
     reason = "BACKUP_STORE_BUSY"
 
 
 class NotStoredError(ClusterError):
-    """A file of a backup is not there."""
+    """A backup file is missing from the store."""
 
     reason = "BACKUP_DAMAGED"
 
 
 class NoStoreError(ClusterError):
-    """There are no backups where they were looked for."""
+    """The backup store's directory does not exist."""
 
     exit_code = ExitCode.USAGE
     reason = "NO_BACKUP_STORE"
 
 
 class BackupStore(Protocol):
-    """Names are paths with slashes. A file is there whole or not at all, and never changes unless
-    it is put again.
+    """A store of backup files, named by slash-separated paths.
+
+    Writes are atomic, and a file changes only if it is written again.
     """
 
     def put(self, name: str, data: bytes) -> None:
-        """Durable when this returns. Replaces what is there."""
+        """Write a file durably, replacing any existing one."""
 
     def get(self, name: str) -> bytes:
-        """Raises NotStoredError."""
+        """Return the contents of a file. Raises NotStoredError if it is missing."""
 
     def has(self, name: str) -> bool: ...
 
     def list(self, prefix: str) -> Iterator[tuple[str, int]]:
-        """Names that begin with it, in their order, and sizes in bytes."""
+        """Yield the name and size in bytes of each file whose name starts with `prefix`, sorted."""
 
     def delete(self, name: str) -> None:
-        """Nothing where there is none."""
+        """Delete a file if it exists."""
 
     def lock(self) -> AbstractContextManager[None]:
-        """For what adds backups or removes some: one at a time. Raises StoreBusyError."""
+        """Lock the store against concurrent backups and prunes.
+
+        Raises StoreBusyError if it is locked.
+        """
 
 
 class Folder:
-    """Implements BackupStore on a file system."""
+    """A BackupStore in a directory of the file system."""
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
-        """Raises NoStoreError unless it is there or may be made."""
+        """Open the store, creating its directory if `create` is set.
+
+        Raises NoStoreError if it is missing.
+        """
         self._root = path
         if create:
             _make(path)
         elif not path.is_dir():
-            raise NoStoreError(f"{path} is no folder", "name the folder of backups with --store")
+            raise NoStoreError(
+                f"{path} is not a directory", "specify the backup directory with --store"
+            )
 
     def put(self, name: str, data: bytes) -> None:
         path = self._root / name
@@ -88,7 +100,9 @@ class Folder:
         try:
             return (self._root / name).read_bytes()
         except FileNotFoundError:
-            raise NotStoredError(f"{name} is missing", "look: mailraft backup verify") from None
+            raise NotStoredError(
+                f"{name} is missing", "check the store: mailraft backup verify"
+            ) from None
 
     def has(self, name: str) -> bool:
         return (self._root / name).is_file()
@@ -111,7 +125,7 @@ class Folder:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise StoreBusyError(
-                    "another backup or prune works on this store", "wait until it has ended"
+                    "another backup or prune is using this store", "wait until it has finished"
                 ) from None
             yield
         finally:
@@ -119,7 +133,7 @@ class Folder:
 
 
 def _make(path: Path) -> None:
-    """Make a folder and what leads to it, so that a power cut takes none of it away."""
+    """Create a directory and its parents, and sync them so that they survive a power failure."""
     if not path.is_dir():
         _make(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)

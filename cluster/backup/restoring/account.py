@@ -1,4 +1,4 @@
-"""An account as it was at a point in time: its record, mailboxes and messages."""
+"""Reads an account's record, mailboxes and messages from a restored shard."""
 
 from __future__ import annotations
 
@@ -13,21 +13,25 @@ from mailraft.node.engine import keys
 from mailraft.wire import bodies
 from mailraft.wire.slots import slot_of
 
-_END = 2**32 - 1  # behind every mailbox
+_END = 2**32 - 1  # Greater than every mailbox number.
 
 
 @dataclass(frozen=True, slots=True)
 class AccountAt:
-    """Records of an account in a shard at a time."""
+    """The records of one account at a point in time."""
 
     account_id: str
     record: record_pb2.AccountRecord
-    mailboxes: tuple[record_pb2.MailboxRecord, ...]  # by number
-    messages: tuple[record_pb2.MessageRecord, ...]  # by number: as they came
+    mailboxes: tuple[record_pb2.MailboxRecord, ...]  # Sorted by mailbox number.
+    # Sorted by number, which is the order of arrival.
+    messages: tuple[record_pb2.MessageRecord, ...]
     shard: ShardAt
 
     def raw(self, message: record_pb2.MessageRecord) -> bytes:
-        """The bytes of a message, proven by their hash. Raises DamagedBackupError."""
+        """Return the raw bytes of a message after verifying their hash.
+
+        Raises DamagedBackupError.
+        """
         at = message.body
         row = self.shard.view.get(keys.blob(at.index, at.ordinal))
         blob = record_pb2.BlobRecord.FromString(row or b"")
@@ -36,12 +40,12 @@ class AccountAt:
 
 
 def raw_of(shard: ShardAt, at: tuple[int, int], blob: record_pb2.BlobRecord) -> bytes:
-    """The bytes of a body at (index, ordinal), proven by their hash. Raises DamagedBackupError."""
+    """Return the body at (index, ordinal) after verifying its hash. Raises DamagedBackupError."""
     index, ordinal = at
     alone = record_pb2.BlobPart(index=index, ordinal=ordinal, size_bytes=blob.size_bytes)
     raw = b"".join(_part(shard, part) for part in blob.parts or [alone])
     if hashlib.sha256(raw).digest() != blob.sha256:
-        raise DamagedBackupError(f"body {index}-{ordinal} has another sha256")
+        raise DamagedBackupError(f"body {index}-{ordinal} has the wrong sha256")
     return raw
 
 
@@ -56,7 +60,7 @@ def _part(shard: ShardAt, part: record_pb2.BlobPart) -> bytes:
 
 
 def account_at(shard: ShardAt, account_id: str) -> AccountAt | None:
-    """None: there was no such account."""
+    """Read an account from a restored shard, or return None if it did not exist at that time."""
     view = shard.view
     prefix = keys.account_prefix(slot_of(account_id), account_id.encode())
     row = view.get(keys.account_record(prefix))
@@ -84,7 +88,11 @@ def account_at(shard: ShardAt, account_id: str) -> AccountAt | None:
 def _visible(
     messages: Iterable[record_pb2.MessageRecord], mailboxes: set[int]
 ) -> Iterator[record_pb2.MessageRecord]:
-    """Without what is only in deleted mailboxes, which are emptied in steps."""
+    """Yield the messages without their memberships in deleted mailboxes, and skip those with none
+    left.
+
+    Such memberships exist because a deleted mailbox is emptied in the background.
+    """
     for message in messages:
         kept = [each for each in message.memberships if each.mailbox in mailboxes]
         if kept:
@@ -94,7 +102,7 @@ def _visible(
 
 
 def account_ids(shard: ShardAt) -> Iterator[str]:
-    """Of all accounts of a shard."""
+    """Yield the IDs of all accounts in a restored shard."""
     at = b""
     while (row := next(shard.view.scan(at, keys.SHARD_ROWS), None)) is not None:
         key, _ = row

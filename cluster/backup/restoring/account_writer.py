@@ -1,8 +1,8 @@
-"""Restores an account as it was into one that is there, by changing only what differs.
+"""Restores an account snapshot into an existing account by changing only what differs.
 
-So a restore that broke off goes on when it is run again, and what did not change keeps its UIDs. A
-message is known by its bytes and its time, never by its number alone: a number that a lost message
-had may have been given again.
+An interrupted restore therefore resumes when it is run again, and unchanged messages keep their
+UIDs. Messages are matched by content hash and internal date, never by number alone, because the
+number of a lost message may have been reused.
 """
 
 from __future__ import annotations
@@ -26,40 +26,42 @@ from mailraft.wire import errors, limits, tokens
 
 APPEND_MESSAGES_MAX, APPEND_BYTES_MAX = 100, 1024 * 1024
 COMMAND_MESSAGES_MAX = 500
-# How often it is planned anew where clients make the same mailboxes meanwhile.
+# How often to plan again if clients create or delete the same mailboxes concurrently.
 TRIES = 5
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-# Where a message is, and whether it has the flag Deleted there.
+# Maps the ID of each mailbox that holds a message to the message's Deleted flag there.
 Places = Mapping[str, bool]
 Pair = tuple[record_pb2.MessageRecord, message_pb2.Message]
 
 
 @dataclass(slots=True)
 class Written:
-    """What was, or would be, changed in one account."""
+    """What a restore changed in one account, or would change in a dry run."""
 
     account_id: str
     mailboxes: int = 0
-    messages: int = 0  # that it had
+    messages: int = 0  # The number of messages in the snapshot.
     appended: int = 0
-    changed: int = 0  # keywords or mailboxes of messages that are there
+    changed: int = 0  # Existing messages whose keywords or mailboxes changed.
     expunged: int = 0
-    kept: int = 0  # messages that are there besides
-    deleted: int = 0  # since an earlier try brought them back, and left so
+    kept: int = 0  # Messages that are not in the snapshot and were kept.
+    deleted: int = 0  # Messages that were expunged since and were not restored again.
     new_bytes: int = 0
-    left: list[str] = field(default_factory=list)  # mailboxes that mail came into meanwhile
-    notes: list[str] = field(default_factory=list)  # what of mailboxes is otherwise than it was
-    damaged: list[str] = field(default_factory=list)  # messages that the backup cannot give
+    # Newer mailboxes that received mail during the restore.
+    left: list[str] = field(default_factory=list)
+    # How restored mailboxes differ from the snapshot.
+    notes: list[str] = field(default_factory=list)
+    damaged: list[str] = field(default_factory=list)  # Messages that are damaged in the backup.
 
 
 @dataclass(frozen=True, slots=True)
 class Manner:
-    """How to deal with what is there."""
+    """How a restore treats the existing contents of the target account."""
 
-    same_account: bool  # `was` is of this account, in this life of it
-    keep: bool  # what is there and was not then stays
-    stay_deleted: bool = False  # what users deleted since does not come back
-    later_counts: bool = False  # of a message that is there: its later keywords and places
+    same_account: bool  # The snapshot is from the same incarnation of the target account.
+    keep: bool  # Keep messages and mailboxes that are not in the snapshot.
+    stay_deleted: bool = False  # Do not restore messages that users have expunged since.
+    later_counts: bool = False  # Keep later changes to a message's keywords and mailboxes.
 
 
 @dataclass(slots=True)
@@ -71,7 +73,7 @@ class _Plan:
 
 
 class AccountWriter:
-    """Of one account as it was, into `target` of the client's cluster, which is there."""
+    """Restores one account snapshot into `target`, an existing account in the client's cluster."""
 
     def __init__(
         self,
@@ -83,12 +85,12 @@ class AccountWriter:
         *,
         tell: Callable[[int], None] = lambda _: None,
     ) -> None:
-        """contents: of the target."""
+        """Create the writer. `contents` provides the message hashes of the target account."""
         self._client, self._was, self._target = client, was, target
         self._manner, self._contents, self._tell = manner, contents, tell
 
     async def write(self, *, dry_run: bool = False) -> Written:
-        """Raises MailraftError."""
+        """Restore the account and return what changed. Raises MailraftError."""
         for left in reversed(range(TRIES)):
             try:
                 return await self._write(dry_run=dry_run)
@@ -99,7 +101,7 @@ class AccountWriter:
             ):
                 if not left:
                     raise
-        raise AssertionError("the last try raises")
+        raise AssertionError("unreachable: the last attempt raises")
 
     async def _write(self, *, dry_run: bool) -> Written:
         was, keep = self._was, self._manner.keep
@@ -140,7 +142,7 @@ class AccountWriter:
             written.left = await mailboxes.remove_surplus(self._client, self._target, boxes)
         return written
 
-    # ---- what is there
+    # ---- planning --------------------------------------------------------------------------------
 
     async def _messages(self, mailbox_ids: Sequence[str]) -> dict[str, message_pb2.Message]:
         found: dict[str, message_pb2.Message] = {}
@@ -155,7 +157,9 @@ class AccountWriter:
         return found
 
     async def _plan(self, there: dict[str, message_pb2.Message]) -> _Plan:
-        """Each wanted message with the one that is there: of its own number, else another one."""
+        """Match each message of the snapshot with an existing one: by number if possible, otherwise
+        by content.
+        """
         plan, rest = _Plan(), dict(there)
         unknown: list[record_pb2.MessageRecord] = []
         for record in self._was.messages:
@@ -189,7 +193,7 @@ class AccountWriter:
                 return candidates.pop(number)
         return None
 
-    # ---- what is done
+    # ---- writing ---------------------------------------------------------------------------------
 
     async def _append(
         self,
@@ -197,8 +201,9 @@ class AccountWriter:
         ids: Mapping[int, str],
         written: Written,
     ) -> Sequence[Pair]:
-        """In the order of their UIDs, each in the first of its mailboxes. What the backup cannot
-        give is told, and left out.
+        """Append the missing messages in UID order, each to the first of its mailboxes.
+
+        Messages that are damaged in the backup are skipped and reported.
         """
         done: list[Pair] = []
         order = sorted(missing, key=lambda each: (_first(each).mailbox, _first(each).uid))
@@ -228,9 +233,10 @@ class AccountWriter:
         return NewMessage(raw, tuple(record.keywords), time, deleted=_first(record).deleted)
 
     def _is_whole(self, record: record_pb2.MessageRecord, message: message_pb2.Message) -> bool:
-        """Whether a message that an earlier try wrote lacks nothing, or is a user's by now.
+        """Return whether the memberships of a message from an earlier attempt should be left alone.
 
-        It was appended to one mailbox, and a single change adds the others.
+        Such a message was appended to one mailbox, and a single update adds all the others. If it
+        was modified at all, it is either complete or has been changed by its user.
         """
         untouched = message.modseq == message.created_modseq
         return not untouched or len(message.memberships) >= len(record.memberships)
@@ -238,18 +244,20 @@ class AccountWriter:
     def _keywords(
         self, record: record_pb2.MessageRecord, message: message_pb2.Message
     ) -> list[str]:
-        """That it shall have."""
+        """Return the keywords that an existing message should have after the restore."""
         as_then = self._manner.same_account and not self._is_later(record, message)
         return list(record.keywords if as_then else message.keywords)
 
     def _is_later(self, record: record_pb2.MessageRecord, message: message_pb2.Message) -> bool:
-        """Whether what is there was changed last, and that counts."""
+        """Return whether the existing message has changes that take precedence over the
+        snapshot.
+        """
         return self._manner.later_counts and message.modseq >= record.modseq
 
     def _places(
         self, record: record_pb2.MessageRecord, message: message_pb2.Message, boxes: MailboxPlan
     ) -> dict[str, bool]:
-        """Where it shall be."""
+        """Return the mailbox memberships that an existing message should have after the restore."""
         now = _places(message)
         wanted = {boxes.ids.get(each.mailbox, ""): each.deleted for each in record.memberships}
         if not self._manner.keep:
@@ -261,7 +269,9 @@ class AccountWriter:
         return now if self._is_whole(record, message) else now | wanted
 
     async def _change(self, pairs: Sequence[Pair], boxes: MailboxPlan) -> int:
-        """Bring keywords and memberships to what they shall be, alike ones together."""
+        """Update keywords and memberships, batching identical changes, and return the number of
+        messages that changed.
+        """
         keywords: dict[tuple[str, ...], list[str]] = defaultdict(list)
         moves: dict[tuple[tuple[tuple[str, bool], ...], ...], list[str]] = defaultdict(list)
         changed = set()
@@ -306,7 +316,7 @@ def _first(record: record_pb2.MessageRecord) -> record_pb2.MembershipRecord:
 def _batches(
     records: Sequence[record_pb2.MessageRecord],
 ) -> Iterator[list[record_pb2.MessageRecord]]:
-    """Of one mailbox each, and of what one call takes."""
+    """Split messages into batches that each go to one mailbox and fit into one append call."""
     batch: list[record_pb2.MessageRecord] = []
     size_bytes = 0
     for record in records:

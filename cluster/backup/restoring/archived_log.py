@@ -1,8 +1,9 @@
-"""The archived log that really follows a backup's state of a shard.
+"""Reads the archived log entries that continue a shard's backup within the same history.
 
-Segments say which history they are of. Those of releases up to 0.3.0 do not, and go on across a
-force with whatever lay behind the archived index. It shows in the terms: a leader's first entry is
-empty, or the configuration that was forced, so a term that begins with anything else began unseen.
+Segments record their history, except those from releases up to 0.3.0. After a forced recovery,
+those simply continue with whatever followed the archived index. This is detected from the terms: a
+leader's first entry is either a no-op or the forced configuration, so if a term starts with
+anything else, its real start was not archived.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ from mailraft.node.engine.records import configuration_of
 
 
 class LogBehind:
-    """Iterate it once, to the end: then the rest is known too."""
+    """An iterable of the archived entries that follow a backup of one shard.
+
+    Iterate it once and to the end; its attributes then describe where and why the log ended.
+    """
 
     def __init__(
         self,
@@ -38,26 +42,29 @@ class LogBehind:
         trust: bool = True,
         names: Iterable[str] | None = None,
     ) -> None:
-        """trust: go on where it is not sure that an entry follows; see is_doubtful. names: of the
-        segments to look at, if not all.
+        """Prepare to read the log that follows `base`.
+
+        With `trust`, reading continues past an entry that may belong to another history; see
+        `is_doubtful`. `names` restricts the segments that are read.
         """
         shard = base.shard(group)
-        assert shard is not None, "the caller looked"
+        assert shard is not None, "the caller checked that the backup has this shard"
         self._store, self._base, self._group = store, base, group
         self._trust, self._names = trust, names
         self._term = shard.term
         self._version = base.configuration_version(group)
-        self._is_seen = False  # the configuration that was forced
-        self.index = shard.index  # of the last entry
-        self.until_ms = base.began_ms  # everything acknowledged before is in it
-        self.why = ""  # it ends before the archive does
-        self.is_mixed = False  # because the archive went on in another history, unseen
-        # It may have done so. The next backup tells: whether it has what this log leads to.
+        self._is_seen = False  # Whether a forced configuration entry has been read.
+        self.index = shard.index  # The index of the last entry read.
+        self.until_ms = base.began_ms  # Every write acknowledged before this time has been read.
+        self.why = ""  # Why the log ended before the end of the archive, if it did.
+        self.is_mixed = False  # It ended because the archive silently continued in another history.
+        # The archive may have continued in another history. Comparing the result with the next
+        # backup decides this.
         self.is_doubtful = False
 
     @property
     def term(self) -> int:
-        """Of the last entry."""
+        """The term of the last entry read."""
         return self._term
 
     @property
@@ -65,7 +72,7 @@ class LogBehind:
         return history_of(self.index, self._version)
 
     def __iter__(self) -> Iterator[Entry]:
-        """Raises DamagedBackupError, NotStoredError."""
+        """Yield the entries in order. Raises DamagedBackupError or NotStoredError."""
         archived = self.history
         every = segment_names(self._store, self._base.cluster_id)
         for name in every if self._names is None else self._names:
@@ -77,7 +84,7 @@ class LogBehind:
                 if self._is_earlier(name, shard):
                     continue
                 if shard.configuration_version and archived > self.history:
-                    self.why = "the shard was forced, and went on in another history"
+                    self.why = "the shard had a forced recovery and continued in a new history"
                     return
                 for entry in proven(name, shard):
                     if entry.index <= self.index:
@@ -94,26 +101,27 @@ class LogBehind:
             self.until_ms = max(self.until_ms, head.time_ms)
 
     def _is_earlier(self, name: str, shard: pb.ShardLog) -> bool:
-        """Of a history before this one: what it has above our index was lost."""
+        """Return whether the segment is from an earlier history, whose later entries were lost."""
         if shard.configuration_version:
             return reach_of(shard).history < self.history
         return self.history > 0 and put_ms(name) < self._base.began_ms
 
     def _broken(self, entry: Entry, *, has_version: bool) -> str:
-        """Why an entry does not follow; empty: it does."""
+        """Return why an entry does not continue the log, or "" if it does."""
         if entry.index != self.index + 1:
             return f"entries {self.index + 1} to {entry.index - 1} were not archived"
         if entry.term == self._term or self._is_forced(entry):
             return ""
         if entry.term > self._term and entry.kind is EntryKind.NOOP:
-            # Where one entry was lost, the first that was archived behind it is empty too: then the
-            # term of the forced configuration, which is missing, lies between. Or nobody won it.
+            # If exactly one entry was lost, the first archived entry after it is a no-op too, and
+            # the missing forced configuration has a term in between. But a skipped term may also
+            # just mean that an election had no winner.
             is_doubtful = not has_version and entry.term > self._term + 1 and not self._is_seen
             self.is_doubtful |= is_doubtful
             if self._trust or not is_doubtful:
                 return ""
         self.is_mixed = True
-        return f"entry {entry.index} is of another history: the shard was forced"
+        return f"entry {entry.index} belongs to another history: the shard had a forced recovery"
 
     def _is_forced(self, entry: Entry) -> bool:
         if entry.kind is not EntryKind.CONFIGURATION or entry.term <= self._term:

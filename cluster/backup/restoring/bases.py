@@ -1,4 +1,4 @@
-"""Which backup a point in time is restored from, and the archived log that follows it."""
+"""Selects the base backup from which a shard is restored to a point in time."""
 
 from __future__ import annotations
 
@@ -15,27 +15,30 @@ from mailraft.node.common.interfaces import Entry, EntryKind
 
 
 class NotArchivedError(ClusterError):
-    """The time is not covered: before the first backup, or behind what is archived."""
+    """The requested time is before the first backup or after the end of the archived log."""
 
     reason = "TIME_NOT_COVERED"
 
 
 class Bases:
-    """The backups of one shard. A shard that was forced has several histories, one after the other:
-    a time is of the one that went on then.
+    """The backups that contain one shard.
+
+    Each forced recovery starts a new history, and a point in time is restored from the history that
+    was current at that time.
     """
 
     def __init__(self, manifests: Iterable[Manifest], store: BackupStore, group: int) -> None:
-        """manifests: of its cluster, oldest first."""
+        """Index the given manifests, which must be those of one cluster, oldest first."""
         self._store, self._group = store, group
         self.manifests = [each for each in manifests if each.shard(group)]
-        # A later backup is never of an earlier history, whatever it says.
+        # A later backup never belongs to an earlier history, whatever its manifest records.
         self._histories = list(accumulate((each.history(group) for each in self.manifests), max))
 
     def at(self, at_ms: int | None, backup: str = "") -> Manifest:
-        """The newest whose clock is not above the time. backup: this one.
+        """Return the newest backup whose shard clock is not after `at_ms`, or the one with the ID
+        `backup`.
 
-        Raises NotArchivedError.
+        Raises NotArchivedError if there is none.
         """
         found = [each for each in self.manifests if not backup or each.id == backup]
         what = f"there is no backup {backup}".rstrip() + f" of shard {self._group}"
@@ -44,45 +47,49 @@ class Bases:
             if not backup:
                 history = self._history_at(at_ms)
                 found = self._of(history)
-                what += " and after it was recovered without its majority" * bool(history)
+                what += " and after its forced recovery" * bool(history)
             found = [each for each in found if self.clock_ms(each) <= at_ms]
         if not found:
-            hint = self._hint(at_ms) or "see what there is: mailraft backup list"
+            hint = self._hint(at_ms) or "list the backups: mailraft backup list"
             raise NotArchivedError(what, hint)
         return found[-1]
 
     def before(self, history: int) -> Manifest:
-        """The newest of an earlier history: the log behind it leads to what was lost.
+        """Return the newest backup from before the given history.
 
-        Raises NotArchivedError.
+        Replaying the log after it yields the data that the forced recovery lost.
+
+        Raises NotArchivedError if there is none.
         """
         earlier = [each for each in self._histories if each < history]
         if not earlier:
             raise NotArchivedError(
                 f"there is no backup of shard {self._group} from before it lost its majority",
-                "see what there is: mailraft backup list",
+                "list the backups: mailraft backup list",
             )
         return self._of(earlier[-1])[-1]
 
     def after(self, base: Manifest) -> Manifest | None:
-        """The next backup of the shard."""
+        """Return the shard's next backup after `base`, or None if it is the newest."""
         return next(iter(self.manifests[self.manifests.index(base) + 1 :]), None)
 
     def not_archived(self, at_ms: int, behind: LogBehind, clock_ms: int) -> NotArchivedError:
-        """That a replay ended before the time: why, and what can be restored instead."""
+        """Build the error for a replay that ended before `at_ms`, with a hint at what can be
+        restored.
+        """
         until = when(max(behind.until_ms, clock_ms))
         why = f" ({behind.why})" if behind.why else ""
         return NotArchivedError(
-            f"shard {self._group} is archived until {until}, not up to that time{why}",
-            self._hint(at_ms) or "see how far it goes: mailraft backup list",
+            f"shard {self._group} is archived only until {until}, which is before that time{why}",
+            self._hint(at_ms) or "see how far the log is archived: mailraft backup list",
         )
 
     def _hint(self, at_ms: int | None) -> str:
         later = self.clocks_above(at_ms) if at_ms is not None else []
-        return f"it can be restored again from {when(later[0])} on" if later else ""
+        return f"the next time that can be restored is {when(later[0])}" if later else ""
 
     def clocks_above(self, at_ms: int) -> list[int]:
-        """Of the backups behind a time, the earliest first."""
+        """Return the shard clocks of the backups that are later than `at_ms`, earliest first."""
         return sorted(each for each in map(self.clock_ms, self.manifests) if each > at_ms)
 
     def _of(self, history: int) -> list[Manifest]:
@@ -94,21 +101,21 @@ class Bases:
         return next((each for each in earlier if at_ms <= self._end_ms(each)), last)
 
     def _end_ms(self, history: int) -> int:
-        """The last time that is known to be of a history."""
+        """Return the latest time that is known to belong to the given history."""
         newest = self._of(history)[-1]
         behind = LogBehind(self._store, newest, self._group)
         last_ms = max((_time_ms(entry) for entry in behind), default=0)
         return max(last_ms, behind.until_ms, self.clock_ms(newest))
 
     def clock_ms(self, manifest: Manifest) -> int:
-        """The highest time of any command that it has of the shard."""
+        """Return the highest timestamp of any command in the backup of this shard."""
         shard = manifest.shard(self._group)
-        assert shard is not None, "only those are held"
+        assert shard is not None, "only manifests with this shard are kept"
         return shard.clock_ms
 
 
 def _time_ms(entry: Entry) -> int:
-    """The highest of its commands."""
+    """Return the highest timestamp of the entry's commands, or 0 if it has none."""
     if entry.kind is not EntryKind.COMMAND:
         return 0
     commands = command_pb2.CommandBatch.FromString(entry.payload).commands

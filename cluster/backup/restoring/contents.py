@@ -1,4 +1,6 @@
-"""What an account holds now, by hashes of the bodies: messages are compared, and not their ids."""
+"""Tracks the body hashes of an account's messages, so that a restore can match messages by
+content.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +14,15 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.v1 import message_pb2
 from mailraft.wire import errors, tokens
 
-# None: no node knows the call.
+# Fetches the hashes of an account's messages; returns None if the nodes are too old to report them.
 Ask = Callable[[], Awaitable[Sequence[pb.MessageContent] | None]]
 
 
 class Contents:
-    """Of one account. A body is read only where no node tells, and size and time are equal."""
+    """The body hashes of one account's current messages.
+
+    A body is downloaded only if the nodes do not report its hash and the size and date match.
+    """
 
     def __init__(self, client: AsyncClient, account_id: str, ask: Ask) -> None:
         self._client, self._account_id, self._ask = client, account_id, ask
@@ -26,7 +31,7 @@ class Contents:
         self.expunged = Counter[tuple[bytes, int]]()
 
     async def read(self) -> None:
-        """Ask for what is there now. Raises MailraftError."""
+        """Fetch the hashes of the account's current messages. Raises MailraftError."""
         found = await self._ask() or ()
         self._known |= {
             tokens.message_id(each.message): each.sha256 for each in found if not each.expunged
@@ -36,14 +41,17 @@ class Contents:
         )
 
     async def are(self, message: message_pb2.Message, record: record_pb2.MessageRecord) -> bool:
-        """Whether they are the same mail. Raises MailraftError."""
+        """Return whether a live message has the same content and date as a record from the backup.
+
+        Raises MailraftError.
+        """
         own = message.size_bytes, message.internal_time_ms
         if own != (record.size_bytes, record.internal_time_ms):
             return False
         if message.id not in self._known:
             try:
                 raw = await self._client.fetch_body(self._account_id, message.id)
-            except errors.MessageNotFoundError:  # expunged meanwhile
+            except errors.MessageNotFoundError:  # It was expunged in the meantime.
                 return False
             self._known[message.id] = hashlib.sha256(raw).digest()
         return self._known[message.id] == record.sha256

@@ -1,4 +1,4 @@
-"""Brings back passwords and aliases. What is there already is newer, and stays."""
+"""Restores passwords and aliases. Existing ones are newer than the backup and are kept."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from mailraft.wire import errors
 
 
 async def restore_passwords(client: AsyncClient, shard: ShardAt, account_id: str) -> None:
-    """Those that an account had, if it has none."""
+    """Restore an account's passwords from the shard, unless the account already has any."""
     had = logins.passwords(shard.view, account_id)
     if had and not await client.list_passwords(account_id):
         for name, record in had:
@@ -19,7 +19,7 @@ async def restore_passwords(client: AsyncClient, shard: ShardAt, account_id: str
 
 
 async def restore_aliases(client: AsyncClient, shard: ShardAt) -> None:
-    """All of a shard, but for names that are taken."""
+    """Restore all aliases of a shard, except those whose name is already in use."""
     for _, name, record in logins.aliases(shard.view, b""):
         try:
             await client.get_alias(name)

@@ -1,7 +1,7 @@
-"""Brings an account's mailboxes to what they were: names, places, roles and what else they have.
+"""Restores an account's mailboxes: their names, parents, roles and other properties.
 
-Where what came later shall stay, mailboxes that are there stay as they are, and only those that are
-missing are made.
+If later changes are to be kept, existing mailboxes are left unchanged and only the missing ones are
+created.
 """
 
 from __future__ import annotations
@@ -22,19 +22,25 @@ _INBOX, _NO_ROLE = common_pb2.MAILBOX_ROLE_INBOX, common_pb2.MAILBOX_ROLE_UNSPEC
 
 @dataclass(slots=True)
 class MailboxPlan:
-    """What has to be done. Numbers are of the account as it was, ids of the account as it is."""
+    """The mailbox changes of a restore.
 
-    ids: dict[int, str] = field(default_factory=dict)  # those that are there
-    newer: set[str] = field(default_factory=set)  # that the account did not have then
-    create: list[record_pb2.MailboxRecord] = field(default_factory=list)  # parents first
+    Numbers refer to the snapshot, and IDs to the live account.
+    """
+
+    # The live ID for each mailbox number that has one.
+    ids: dict[int, str] = field(default_factory=dict)
+    newer: set[str] = field(default_factory=set)  # Live mailboxes that are not in the snapshot.
+    create: list[record_pb2.MailboxRecord] = field(default_factory=list)  # Parents come first.
     update: list[record_pb2.MailboxRecord] = field(default_factory=list)
-    # Nobody changed them since they were made, and something of what they had is missing.
+    # Mailboxes that are unmodified since their creation and still lack some of their saved
+    # properties.
     complete: list[record_pb2.MailboxRecord] = field(default_factory=list)
-    # Those whose name, place or role will be others, or may be needed by others: first they get a
-    # name that nobody has, at the top, and no role.
+    # Mailboxes whose name, parent or role will change or may be needed by another mailbox. They are
+    # first moved to the top level under a unique name and without a role.
     aside: list[mailbox_pb2.Mailbox] = field(default_factory=list)
-    surplus: list[str] = field(default_factory=list)  # children first
-    notes: list[str] = field(default_factory=list)  # for people: what is otherwise than it was
+    surplus: list[str] = field(default_factory=list)  # Children come first.
+    # How the result differs from the snapshot, in words.
+    notes: list[str] = field(default_factory=list)
 
     @property
     def changes(self) -> int:
@@ -49,16 +55,18 @@ def plan(
     same_account: bool,
     keep: bool,
 ) -> MailboxPlan:
-    """same_account: ids mean the same mailboxes, where their UIDVALIDITY does too: a number that a
-    lost one had may have been given again. Others are found by their paths, and the INBOX by its
-    role. keep: what is there stays as it is.
+    """Plan the changes that turn the `current` mailboxes into the `wanted` ones.
+
+    With `same_account`, mailboxes are matched by ID if their UIDVALIDITY matches too, since the
+    number of a lost mailbox may have been reused. Other mailboxes are matched by path, and the
+    INBOX by role. With `keep`, existing mailboxes are left unchanged.
     """
     there = {each.id: each for each in current}
     found = MailboxPlan()
     numbered = {each.mailbox: _beside_inbox(found, each, there) for each in wanted}
     for number, record in numbered.items():
         now = there.get(tokens.mailbox_id(number))
-        if record.role == _INBOX:  # in every account, and cannot be made
+        if record.role == _INBOX:  # Every account has an INBOX, and none can be created.
             found.ids[number] = next(each.id for each in there.values() if each.role == _INBOX)
         elif same_account and now is not None and now.uid_validity == record.uid_validity:
             found.ids[number] = now.id
@@ -87,7 +95,9 @@ def _beside_inbox(
     wanted: record_pb2.MailboxRecord,
     there: Mapping[str, mailbox_pb2.Mailbox],
 ) -> record_pb2.MailboxRecord:
-    """An older backup may have another mailbox called Inbox: no such one can be made."""
+    """Rename a second top-level mailbox called Inbox, which an old backup may contain but which can
+    no longer be created.
+    """
     now = there.get(tokens.mailbox_id(wanted.mailbox))
     if (
         wanted.parent
@@ -99,7 +109,7 @@ def _beside_inbox(
     record = record_pb2.MailboxRecord()
     record.CopyFrom(wanted)
     record.name = f"{wanted.name} (restored)"
-    found.notes.append(f"{wanted.name!r} came back as {record.name!r}: the INBOX has that name")
+    found.notes.append(f"{wanted.name!r} was restored as {record.name!r}: the INBOX has that name")
     return record
 
 
@@ -111,7 +121,9 @@ def _find(
     *,
     keep: bool,
 ) -> None:
-    """One at its path, perhaps of an earlier try, that is not another one that was there then."""
+    """Match the record with an unmatched live mailbox at its path, which an earlier attempt may
+    have created.
+    """
     for name in _names(record.name) if keep else (record.name,):
         known = places.get((parent, name))
         if known is None:
@@ -122,7 +134,7 @@ def _find(
 
 
 def _names(name: str) -> Iterator[str]:
-    """The name, and others for it where it is taken."""
+    """Yield the name, followed by an endless series of alternatives for when it is in use."""
     yield name
     number = 1
     while True:
@@ -139,20 +151,22 @@ def _free(
     parent: str | None,
     places: Mapping[tuple[str, str], str],
 ) -> record_pb2.MailboxRecord:
-    """A mailbox to be made, with a name and a role that none of those has that stay."""
+    """Return a copy of the record with a name and role that do not conflict with any kept
+    mailbox.
+    """
     record = record_pb2.MailboxRecord()
     record.CopyFrom(wanted)
     made = {each.name for each in found.create if each.parent == wanted.parent}
     free = (each for each in _names(wanted.name) if (parent, each) not in places)
     record.name = next(each for each in free if each not in made)
     if record.name != wanted.name:
-        found.notes.append(f"{wanted.name!r} came back as {record.name!r}: the name is taken")
+        found.notes.append(f"{wanted.name!r} was restored as {record.name!r}: the name is in use")
     holder = next((each for each in there.values() if each.role == wanted.role), None)
     if wanted.role and holder is not None:
         record.role = _NO_ROLE
         role = MailboxRole(wanted.role).name.lower()
         found.notes.append(
-            f"{record.name!r} came back without its role {role}: {holder.name!r} has it"
+            f"{record.name!r} was restored without its role {role}: {holder.name!r} has it"
         )
     return record
 
@@ -166,7 +180,9 @@ def _keep(
 ) -> None:
     if same_account:
         if now.id in found.newer:
-            found.notes.append(f"mail of {record.name!r} went into the newer mailbox of that name")
+            found.notes.append(
+                f"the messages of {record.name!r} were restored into the newer mailbox of that name"
+            )
     elif parse_etag(now.etag).modseq == now.created_modseq and not _has_all(record, now):
         found.complete.append(record)
 
@@ -191,7 +207,10 @@ async def carry_out(
     wanted: Iterable[record_pb2.MailboxRecord],
     suffix: str,
 ) -> None:
-    """All but removing surplus ones; afterwards planned.ids names every wanted mailbox."""
+    """Apply the plan, except for removing surplus mailboxes.
+
+    Afterwards `planned.ids` has an ID for every wanted mailbox.
+    """
     for number, mailbox in enumerate(planned.aside):
         await client.update_mailbox(
             account_id,
@@ -238,7 +257,9 @@ async def carry_out(
 
 
 async def remove_surplus(client: AsyncClient, account_id: str, planned: MailboxPlan) -> list[str]:
-    """Mailboxes that were not there then; those that stay since mail came into them meanwhile."""
+    """Delete the mailboxes that are not in the snapshot, and return the IDs of those that had to be
+    kept because they received mail in the meantime.
+    """
     left = []
     for mailbox_id in planned.surplus:
         with contextlib.suppress(errors.MailboxNotFoundError):
@@ -250,7 +271,7 @@ async def remove_surplus(client: AsyncClient, account_id: str, planned: MailboxP
 
 
 def _has_all(record: record_pb2.MailboxRecord, now: mailbox_pb2.Mailbox) -> bool:
-    """But name, place and role."""
+    """Return whether a live mailbox has the record's properties, ignoring name, parent and role."""
     return (
         (record.subscribed, record.sort_order) == (now.subscribed, now.sort_order)
         and _attributes(record) == dict(now.attributes)

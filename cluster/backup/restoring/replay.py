@@ -1,5 +1,7 @@
-"""A shard as it was at a time: a backup in a temporary engine, and the archived log applied to it
-by the state machine that the nodes have.
+"""Reconstructs a shard at a point in time.
+
+A backup is loaded into a temporary engine, and the archived log is applied with the same state
+machine that the nodes run.
 """
 
 from __future__ import annotations
@@ -36,14 +38,14 @@ from mailraft.node.engine.snapshot import Pack, SnapshotDamagedError, Totals
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
 
-# The temporary engine is that of a node on its own.
+# The temporary engine acts as a single node with the only replica.
 _NODE = 1
 _REPLICA = replica_id(_NODE, 1)
 _ALONE = Configuration(1, (_REPLICA,))
 
 
 class ShardAt:
-    """One shard, to be read."""
+    """A shard in a temporary engine, which can be read and advanced by applying log entries."""
 
     def __init__(self, store: Store, group: int) -> None:
         self._store, self.group = store, group
@@ -55,23 +57,24 @@ class ShardAt:
 
     @property
     def clock_ms(self) -> int:
-        """The highest time of any command that is in it."""
+        """The highest timestamp of any command that has been applied."""
         row = self.view.get(keys.SHARD_CLOCK) or b""
         return record_pb2.ClockRecord.FromString(row).clock_ms
 
     @property
     def position(self) -> tuple[int, int, bytes]:
-        """Index, term and digest, as the replicas have at that index."""
+        """The applied index, term and digest. Live replicas have the same digest at that index."""
         return self._store.applied(self.group)
 
     def body(self, index: int, ordinal: int) -> bytes | None:
-        """Packed."""
+        """Return a stored body in its compressed form, or None if it is missing."""
         return self._store.body(self.group, index, ordinal)
 
     def apply(self, entries: Iterable[Entry], until_ms: int | None) -> bool:
-        """Apply entries while the clock stays at or below until_ms; whether it would pass it.
+        """Apply entries until the shard clock would pass `until_ms`, and return whether it would
+        have.
 
-        Raises DamagedBackupError.
+        Raises DamagedBackupError if an entry cannot be applied.
         """
         view, clock_ms = self.view, self.clock_ms
         for whole in entries:
@@ -82,9 +85,10 @@ class ShardAt:
                 effects = self._machine.apply(view, entry).effects
             except Exception as error:
                 raise DamagedBackupError(
-                    f"shard {self.group}: entry {entry.index} does not fit what is before it"
+                    f"shard {self.group}: entry {entry.index} cannot be applied to the "
+                    "preceding state"
                 ) from error
-            # As the replicas do it, whatever the entry is: so that their digests are equal.
+            # Write every kind of entry as a replica would, so that the digests match.
             applied = ApplyWrite(self.group, entry.index, entry.term, effects)
             self._store.write([AppendEntries(self.group, (entry,)), applied])
             if entry is not whole:
@@ -104,12 +108,12 @@ def shard_at(
     folder: Path | None = None,
     tell: Callable[[int], None] = lambda _: None,
 ) -> Iterator[ShardAt]:
-    """A shard at a time; None: as far as the archive goes. backup: begin with this one.
-    before_history: all that is archived of the one before this, instead.
+    """Reconstruct a shard at `at_ms`, or at the end of the archive if it is None, for the block.
 
-    folder: where the temporary engine lies while the block runs.
+    `backup` selects the base backup. A nonzero `before_history` instead reconstructs everything
+    that is archived of the history before that one. The temporary engine is created in `folder`.
 
-    Raises NotArchivedError, DamagedBackupError, NotStoredError.
+    Raises NotArchivedError, DamagedBackupError or NotStoredError.
     """
     bases = Bases(backups(store, cluster_id), store, group)
     base = bases.before(before_history) if before_history else bases.at(at_ms, backup)
@@ -129,7 +133,9 @@ def shard_at(
 def _leads_on(
     store: BackupStore, bases: Bases, base: Manifest, group: int, folder: Path | None
 ) -> bool:
-    """Whether the log behind a backup leads to the next one, as far as that can be told."""
+    """Return whether replaying the log after `base` leads to the next backup, or True if
+    unknown.
+    """
     following = bases.after(base)
     if following is None:
         return True
@@ -138,11 +144,12 @@ def _leads_on(
 
 
 def leads_to(state: ShardAt, behind: Iterable[Entry], following: Manifest) -> bool:
-    """Apply the log up to where the next backup is; whether that has the same state, if it is
-    reached in the same term.
+    """Apply the log up to the index of the next backup, and return whether the digests match.
+
+    Returns True if that index and term are not reached, because nothing can then be compared.
     """
     then = following.shard(state.group)
-    assert then is not None, "the caller looked"
+    assert then is not None, "the caller checked that the backup has this shard"
     state.apply(islice(behind, max(0, then.index - state.position[0])), None)
     index, term, digest = state.position
     return (index, term) != (then.index, then.term) or digest.hex() == then.digest
@@ -158,12 +165,13 @@ def loaded(
     tell: Callable[[int], None] = lambda _: None,
     look: Callable[[Pack], None] = lambda _: None,
 ) -> Iterator[ShardAt]:
-    """A shard as a backup has it; look: at each pack of rows on its way in.
+    """Load a shard from a backup into a temporary engine for the duration of the block.
 
-    Raises DamagedBackupError, NotStoredError.
+    `on_pack` is called with each pack of rows before it is loaded. Raises DamagedBackupError or
+    NotStoredError.
     """
     shard = base.shard(group)
-    assert shard is not None, "the caller looked"
+    assert shard is not None, "the caller checked that the backup has this shard"
     with tempfile.TemporaryDirectory(prefix="mailraft-restore-", dir=folder) as name:
         engine = Store.open(Path(name), cluster_id=base.cluster_id, node=_NODE)
         try:
@@ -201,9 +209,10 @@ def _load(
 
 
 def cut(entry: Entry, clock_ms: int, until_ms: int | None) -> tuple[Entry | None, int]:
-    """What of an entry leaves the clock at or below until_ms, and the clock behind that.
+    """Truncate an entry to the commands up to `until_ms`, and return it with the resulting clock.
 
-    None: nothing of it. The entry itself: all of it. Bodies keep their ordinals.
+    The result is None if no command remains, and the same object if all do. Bodies keep their
+    ordinals.
     """
     if entry.kind is not EntryKind.COMMAND or until_ms is None:
         return entry, clock_ms

@@ -1,4 +1,4 @@
-"""Restores one account, or all of a cluster into another one."""
+"""Restores one account, or restores an entire cluster into a new one."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ from mailraft.v1 import account_pb2, admin_pb2, cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.slots import slot_of
 
-# Accounts that are written at a time.
+# The number of accounts that are restored concurrently.
 CONCURRENT = 8
 
 Tell = Callable[[int], None]
 
 
 class NoAccountThenError(ClusterError):
-    """The account was not there at that time."""
+    """The account did not exist at the requested time."""
 
     exit_code = ExitCode.NOT_FOUND
     reason = "NO_ACCOUNT_THEN"
@@ -45,24 +45,25 @@ class NoAccountThenError(ClusterError):
 
 @dataclass(slots=True)
 class ClusterRestored:
-    """What a restore of a cluster did."""
+    """The totals of a cluster restore."""
 
     shards: int = 0
     accounts: int = 0
     messages: int = 0
     appended: int = 0
     new_bytes: int = 0
-    clock_ms: int = 0  # the time of the newest command that is in it
-    kept: int = 0  # messages that are there besides
-    deleted: int = 0  # since an earlier try brought them back, and left so
-    notes: list[str] = field(default_factory=list)  # what of mailboxes is otherwise than it was
-    damaged: list[str] = field(default_factory=list)  # messages that the backup cannot give
-    failed: list[str] = field(default_factory=list)  # accounts that could not be finished, and why
+    clock_ms: int = 0  # The timestamp of the newest restored command.
+    kept: int = 0  # Messages that are not in the backup and were kept.
+    deleted: int = 0  # Messages that were expunged since an earlier attempt restored them.
+    notes: list[str] = field(default_factory=list)  # How restored mailboxes differ from the backup.
+    damaged: list[str] = field(default_factory=list)  # Messages that are damaged in the backup.
+    # Accounts that were not completed, with reasons.
+    failed: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The cluster to write to. nodes: needed where accounts come from another one."""
+    """The cluster that a restore writes to. `nodes` provides the internal RPCs for restoring."""
 
     client: AsyncClient
     nodes: Nodes
@@ -86,17 +87,17 @@ async def restore_account(
     folder: Path | None = None,
     tell: Tell = lambda _: None,
 ) -> Written:
-    """An account as it was at a time: in place, or into another account.
+    """Restore an account to a point in time, in place or into another account.
 
-    In place, what came since is expunged unless keep_new. What another account holds, or another
-    life of this one, stays. In another cluster than its own it begins a new life
-    (docs/decisions/0012). before_recovery: bring back what was lost when its shard was last forced,
-    and leave all else as it is.
+    An in-place restore expunges later messages unless `keep_new` is set. The contents of a
+    different account, or of a different incarnation of this one, are kept. In another cluster, the
+    account starts a new incarnation (docs/decisions/0012). With `before_recovery`, only the data
+    lost in the shard's last forced recovery is restored.
 
-    Raises NoAccountThenError, NotArchivedError, DamagedBackupError, MailraftError.
+    Raises NoAccountThenError, NotArchivedError, DamagedBackupError or MailraftError.
     """
     name = into or account_id
-    # Slots do not move between shards: any map of that cluster tells the shard.
+    # Slots never move between shards, so any map of that cluster identifies the shard.
     was_map = ParseDict(_newest(store, cluster_id).cluster_map, cluster_pb2.ClusterMap())
     group = _shard_of(was_map, account_id)
     with shard_at(
@@ -110,7 +111,7 @@ async def restore_account(
     ) as shard:
         was = account_at(shard, account_id)
         if was is None:
-            raise NoAccountThenError(f"there was no account {account_id!r} at that time")
+            raise NoAccountThenError(f"account {account_id!r} did not exist at that time")
         same_cluster = target.map.cluster_id == cluster_id
         now = await _account(target.client, name)
         if now is None and dry_run:
@@ -119,7 +120,7 @@ async def restore_account(
             await _create(target, was, name, above_earlier=not same_cluster)
             if name == account_id:
                 await restore_passwords(target.client, shard, name)
-        # The same life of it: else its ids may stand for others by now.
+        # IDs are comparable only within the same incarnation of the account.
         same = now is not None and name == account_id and same_cluster
         same = same and now is not None and now.created_time_ms == was.record.created_ms
         manner = Manner(
@@ -142,10 +143,11 @@ async def restore_cluster(
     folder: Path | None = None,
     tell: Tell = lambda _: None,
 ) -> ClusterRestored:
-    """Every account into another cluster, of whatever size. Run it again, and it goes on: what came
-    meanwhile stays, and so does what users made of what was brought back.
+    """Restore every account into another cluster, which may have a different size.
 
-    backup: begin with this one; default: the newest that serves. Raises as restore_account.
+    Running it again resumes the restore. Mail that arrived in the meantime is kept, as are users'
+    changes to restored mail. `backup` selects the base backup; the default is the newest suitable
+    one. Raises the same errors as `restore_account`.
     """
     check_other(target, cluster_id)
     if not dry_run:
@@ -162,18 +164,18 @@ async def restore_cluster(
 
 
 def check_other(target: Target, cluster_id: str) -> None:
-    """Raises ClusterError where the target is the cluster that was backed up."""
+    """Raise ClusterError if the target is the cluster that was backed up."""
     if target.map.cluster_id == cluster_id:
         raise ClusterError(
             "this is the cluster that was backed up",
-            "restore into a new one; or accounts, one by one: mailraft restore account",
+            "restore into a new cluster, or restore single accounts: mailraft restore account",
         )
 
 
 def settings_at(
     store: BackupStore, cluster_id: str, *, at_ms: int | None = None, backup: str = ""
 ) -> admin_pb2.Settings | None:
-    """Of the whole cluster, as the newest backup has them that may serve; None: it has none.
+    """Return the cluster-wide settings of the newest suitable backup, or None if it has none.
 
     Raises DamagedBackupError.
     """
@@ -194,10 +196,11 @@ async def _restore_shard(
 ) -> None:
     async def one(account_id: str) -> None:
         was = account_at(shard, account_id)
-        assert was is not None, "it was listed"
+        assert was is not None, "the account was just listed"
         try:
             _count(done, await _restore_one(target, was, dry_run=dry_run, tell=tell))
-        except errors.OverQuotaError as error:  # with what came meanwhile: others go on
+        # New mail used up the quota; continue with the other accounts.
+        except errors.OverQuotaError as error:
             done.failed.append(f"{account_id}: {error}")
 
     await together((partial(one, each) for each in account_ids(shard)), CONCURRENT)
@@ -244,7 +247,11 @@ async def _account(client: AsyncClient, account_id: str) -> account_pb2.Account 
 
 
 async def _create(target: Target, was: AccountAt, name: str, *, above_earlier: bool) -> None:
-    """above_earlier: the name may have lived in another cluster, where `was` is from."""
+    """Create the account `name` with the quota and attributes of the snapshot.
+
+    `above_earlier` means that the snapshot is from another cluster, so the new account must not
+    reuse that account's states or UIDVALIDITY values.
+    """
     record = was.record
     if not above_earlier:
         await target.client.create_account(
@@ -261,7 +268,7 @@ async def _create(target: Target, was: AccountAt, name: str, *, above_earlier: b
         quota_messages=record.quota_messages,
         attributes=record.attributes,
         undelete_window_ms=record.undelete_window_ms,
-        # Seconds, so that two restores of the same backup differ.
+        # Use the current time, so that two restores of the same backup get different epochs.
         restore_epoch=max(record.restore_epoch + 1, int(time.time())),
         last_uid_validity=record.last_uid_validity,
         request_id=request_ids.next(),
@@ -270,14 +277,17 @@ async def _create(target: Target, was: AccountAt, name: str, *, above_earlier: b
 
 
 def _history_now(target: Target, cluster_id: str, group: int) -> int:
-    """Of a shard of the cluster that was backed up. Raises ClusterError if it was never forced."""
+    """Return the shard's current history number.
+
+    Raises ClusterError if the target is another cluster or the shard never had a forced recovery.
+    """
     if target.map.cluster_id != cluster_id:
-        raise ClusterError("the backup is of another cluster", "name a time instead: --at")
+        raise ClusterError("the backup is from another cluster", "specify a time with --at instead")
     shard = next(each for each in target.map.shards if each.id == group)
     history = times_forced(shard.configuration_version)
     if not history:
         raise ClusterError(
-            f"shard {group} was never recovered without its majority", "name a time instead: --at"
+            f"shard {group} never had a forced recovery", "specify a time with --at instead"
         )
     return history
 
