@@ -23,7 +23,7 @@ NESTED = (
 async def test_nothing_but_a_login_before_the_login(port: int) -> None:
     """A wrong password says so, and the connection ends after some."""
     async with connected(port, "") as talk:
-        assert (await talk("SELECT INBOX"))[-1] == "BAD Log in first"
+        assert (await talk("SELECT INBOX"))[-1] == "BAD Command is not allowed before login"
         for _ in range(4):
             assert (await talk("LOGIN alice x"))[-1].startswith("NO [AUTHENTICATIONFAILED]")
         assert (await talk("LOGIN alice x"))[-1].startswith("* BYE")
@@ -228,7 +228,7 @@ async def test_copies_and_moves(talk: Talk) -> None:
     await talk.ok("SELECT INBOX")
     assert (await talk("COPY 1:2 Old"))[-1].startswith("NO [TRYCREATE]")
     await talk.ok("CREATE Old")
-    assert "1:2 1:2] Copied" in (await talk("COPY 1:2 Old"))[-1]
+    assert "1:2 1:2] COPY completed" in (await talk("COPY 1:2 Old"))[-1]
     code, expunged = await talk.ok("UID MOVE 1 Old")
     assert code.endswith(" 1 3] Moved")
     assert expunged == "* 1 EXPUNGE"
@@ -285,7 +285,7 @@ async def test_a_draft_is_replaced(talk: Talk) -> None:
     await talk.append("INBOX", PLAIN, PLAIN)
     await talk.ok("SELECT INBOX")
     code, *news = await talk.ok("REPLACE 1 INBOX (\\Draft) {}", b"Subject: new\r\n\r\nx\r\n")
-    assert code.endswith(" 3] Appended")
+    assert code.endswith(" 3] APPEND completed")
     assert news == ["* 1 EXPUNGE", "* 2 EXISTS", "* 1 RECENT"]
     made = 'CATENATE (URL "/INBOX/;UID=3/;SECTION=HEADER" TEXT {} URL "/INBOX/;UID=3/;SECTION=1")'
     await talk.ok(f"APPEND INBOX {made}", b"joined ")
