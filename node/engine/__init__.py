@@ -1,1 +1,4 @@
-"""RocksDB. The only importer of rocksdict; every key encoding of the node is in keys.py."""
+"""The storage engine, based on RocksDB.
+
+This is the only package that imports rocksdict. All key encodings of a node are in keys.py.
+"""

@@ -1,7 +1,7 @@
-"""The interface of an ordered key-value store, which RocksDB and the simulator implement. Pure.
+"""The interface of an ordered key-value store, as a set of protocols without I/O.
 
-RocksDB is one (rocks.py), the disk of the deterministic simulator another: both carry the same
-records under the same keys, so what the simulator tests is what runs.
+RocksDB (rocks.py) and the disk of the deterministic simulator both implement it. They store the
+same records under the same keys, so the simulator tests the code that runs in production.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from mailraft.node.engine.errors import FileDamagedError
 
 @dataclass(frozen=True, slots=True)
 class DiskUsage:
-    """Of the whole file system, which others may fill too."""
+    """The size and free space of a whole file system, which other processes may also fill."""
 
     total_bytes: int
-    free_bytes: int  # what this process may still take
+    free_bytes: int  # The space that is available to this process.
 
     @property
     def used_ratio(self) -> float:
@@ -27,137 +27,152 @@ class DiskUsage:
 
 
 class Batch(Protocol):
-    """Changes that are written together or not at all, carried out in order."""
+    """A list of changes that are written atomically and in order."""
 
     def put(self, family: str, key: bytes, value: bytes) -> None: ...
 
     def put_all(self, family: str, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
-        """As put() for each pair, and faster."""
+        """Add a put for each key and its value, which is faster than separate `put` calls."""
 
     def delete(self, family: str, key: bytes) -> None: ...
 
     def delete_range(self, family: str, start: bytes, end: bytes) -> None:
-        """Remove start <= key < end; nothing when the range is empty or reversed."""
+        """Delete every key with start <= key < end. An empty or reversed range deletes nothing."""
 
 
 class Table(Protocol):
-    """Rows of one family that are made beside the store and come into it at once."""
+    """An SST file for one column family, built outside the store and then ingested atomically."""
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Keys ascend."""
+        """Add a row to the table. Keys must be added in ascending order."""
 
     @property
     def size_bytes(self) -> int: ...
 
     def finish(self) -> None:
-        """No more rows; there is at least one. On disk when this returns. Raises DiskError."""
+        """Complete the table, which must have at least one row, and make it durable.
+
+        Raises DiskError if the table cannot be written.
+        """
 
     def discard(self) -> None:
-        """It will not be ingested."""
+        """Delete a table that will not be ingested."""
 
 
 class Pinned(Protocol):
-    """Rows as they were at one moment, for as long as this is held."""
+    """A point-in-time view of a column family, valid as long as a reference to it is held."""
 
     def rows(
         self, start: bytes, end: bytes, limit: int, *, reverse: bool = False
     ) -> list[tuple[bytes, bytes]]:
-        """The first pairs of a scan. Raises CorruptionError."""
+        """Return the first `limit` pairs with start <= key < end. Raises CorruptionError."""
 
 
 class Backend(Protocol):
-    """Reads see every write made before them, flushed or not.
+    """An ordered key-value store in which a read sees every earlier write, flushed or not.
 
-    on_damage: called once a damaged file is met, before the call that met it raises.
+    `on_damage` is called when a corrupt file is found, before the call that found it raises.
     """
 
     on_damage: Callable[[FileDamagedError], None]
 
     @property
     def sequence(self) -> int:
-        """Number of the latest change. Rises with every write; only a crash makes it fall."""
+        """The sequence number of the latest write. It decreases only after a crash."""
 
     @property
     def closed(self) -> bool: ...
 
     def get(self, family: str, key: bytes) -> bytes | None:
-        """Raises CorruptionError on damaged data."""
+        """Return the value of a key, or None. Raises CorruptionError if the data is corrupt."""
 
     def get_many(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
-        """As get for each key, in order, and cheaper."""
+        """Return the value of each key in order, at a lower cost than separate `get` calls."""
 
     def scan(
         self, family: str, start: bytes, end: bytes, *, reverse: bool = False, cache: bool = True
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Pairs with start <= key < end, pinned when called. cache: keep in memory what was read.
+        """Iterate over the pairs with start <= key < end, as they are at the time of this call.
 
-        Raises CorruptionError; never ends early.
+        `cache` selects whether the blocks that are read enter the block cache. Corrupt data raises
+        CorruptionError; the scan never silently ends early.
         """
 
     def pin(self, family: str, end: bytes) -> Pinned:
-        """The rows with key < end, as they are now."""
+        """Return a point-in-time view of the rows with key < end."""
 
     def batch(self) -> Batch: ...
 
     def write(self, batch: Batch) -> int:
-        """Write without waiting for the disk, in the order of the calls; answers the new sequence.
+        """Write a batch without fsync, and return the new sequence number.
 
-        Raises DiskError.
+        Batches are written in the order of the calls. Raises DiskError.
         """
 
     def flush(self) -> int:
-        """Make everything written before the call durable; answers its sequence number.
+        """Make all earlier writes durable, and return the last durable sequence number.
 
         Raises DiskError.
         """
 
     def table(self, family: str) -> Table:
-        """A new one. Raises DiskError."""
+        """Create an empty SST file for a column family. Raises DiskError."""
 
     def ingest(self, family: str, tables: Sequence[Table]) -> None:
-        """Take finished tables of one family in, durable when this returns.
+        """Add finished tables to a column family.
 
-        Nothing may lie in their range, or have lain there. Raises DiskError, CorruptionError.
+        They are durable when this method returns.
+
+        The key range of the tables must never have held any rows. Raises DiskError or
+        CorruptionError.
         """
 
     def drop_tables(self) -> None:
-        """Remove every table that was not ingested."""
+        """Delete every table file that has not been ingested."""
 
     def usage(self) -> DiskUsage: ...
 
     def approximate_bytes(self) -> int:
-        """What the files take of the disk."""
+        """Return the approximate disk space that the store's files occupy."""
 
     def collect_garbage(self, share: float) -> bool:
-        """One step of giving back the room of deleted bodies, if they take more than this share of
-        all. True if it did something: there may be more.
+        """Run one step of reclaiming the disk space of deleted message bodies.
 
-        Blocks on the disk, for seconds. Raises DiskError.
+        The step runs only if deleted bodies exceed the fraction `share` of all bodies. Returns True
+        if it did any work, in which case more may remain. The call blocks on the disk for seconds,
+        and raises DiskError.
         """
 
     def copy_to(self, path: Path) -> None:
-        """Make another store of what is in this one now, in a new folder beside it; what lies in
-        files that are whole already is shared. Raises DiskError.
+        """Create a checkpoint of the store in `path`, a new directory on the same file system.
+
+        The checkpoint shares immutable files with the store. Raises DiskError.
         """
 
     def figures(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
-        """Its statistics of these names, by family; from memory, without the disk."""
+        """Return the named statistics for each column family, without accessing the disk."""
 
     def close(self) -> None: ...
 
 
 class Watermark(Protocol):
-    """Remembers, outside the backend, how much of it was durable."""
+    """Records, outside the backend, the backend's last durable sequence number."""
 
     @property
     def sequence(self) -> int | None:
-        """The highest durable sequence number remembered; None when nothing was ever kept."""
+        """The highest sequence number recorded as durable, or None if none was ever recorded."""
 
     @property
     def pending(self) -> bool:
-        """True when what was flushed last is not remembered yet: record again, after a while."""
+        """Whether the last flush is not recorded yet, so that `record` must be called again
+        later.
+        """
 
     def record(self, sequence: int, *, force: bool = False) -> None:
-        """Remember it, unless that was done a moment ago and force is not set. Raises DiskError."""
+        """Record a durable sequence number.
+
+        Unless `force` is set, the write is skipped if the previous one was very recent. Raises
+        DiskError.
+        """
 
     def close(self) -> None: ...

@@ -1,9 +1,9 @@
-"""Watches the free space of this node's disk, and gives back what deleted mail takes.
+"""Monitors the free space on this node's disk, and reclaims the space of deleted messages.
 
-Below the reserve the disk is full: a leader refuses what adds mail, and goes on with what frees
-room or changes what is there. Both need some room themselves, as RocksDB does to free any
-(docs/decisions/0016). Looked at once a second and never by apply(), which decides alike on every
-replica.
+The disk counts as full when its free space is below the reserve. A leader with a full disk rejects
+commands that add data, but accepts those that delete or modify data. These commands need some space
+too, as does RocksDB in order to free any (see docs/decisions/0016). Free space is checked once per
+second, and never by apply(), which must behave identically on every replica.
 """
 
 from __future__ import annotations
@@ -23,16 +23,17 @@ from mailraft.wire import errors
 log = logging.getLogger(__name__)
 
 LOOK_EVERY_S = 1.0
-# Less free than this share, or this many bytes, is little: there is still time to do something.
+# Free space below both of these limits triggers a warning, while there is still time to act.
 LITTLE_RATIO, LITTLE_BYTES = 0.2, 16 * 1024**3
-# A full disk has room again once this much of the reserve is free: what one delivery takes, and one
-# compaction gives back, must not switch it.
+# A full disk counts as usable again once its free space reaches this multiple of the reserve. The
+# hysteresis keeps a single delivery or compaction from toggling the state.
 ROOM_AGAIN = 1.25
-# The room of deleted bodies is given back once they take more than this share of all bodies: then
-# two bytes are copied, at most, for each that comes free. While the disk is full, nine are.
+# Garbage is collected once deleted bodies exceed this fraction of all bodies. At most two bytes are
+# then copied for each byte that is freed, or nine while the disk is full.
 GARBAGE_RATIO, GARBAGE_RATIO_FULL = 1 / 3, 0.1
 COLLECT_EVERY_S, COLLECT_EVERY_FULL_S = 3_600.0, 60.0
-# When callers may try again while another replica is about to lead; else that of the error.
+# The retry delay for callers when another replica is about to take over as leader. Otherwise the
+# error's default applies.
 NEXT_LEADER_MS = 1_000
 
 _ADDS = frozenset(
@@ -41,7 +42,7 @@ _ADDS = frozenset(
         "create_mailbox",
         "deliver",
         "append",
-        "undelete_messages",  # its bytes were about to be freed
+        "undelete_messages",  # The space of these messages was about to be freed.
         "begin_upload",
         "upload_part",
         "derive_again",
@@ -51,7 +52,7 @@ _ADDS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Reserve:
-    """What stays free: a share of the disk, and of a large one no more than `bytes_max`."""
+    """The disk space to keep free: a fraction of the disk, but at most `bytes_max` bytes."""
 
     bytes_max: int = 2 * 1024**3
     ratio: float = 0.1
@@ -61,12 +62,15 @@ class Reserve:
 
 
 def nearly_full(usage: DiskUsage) -> bool:
-    """Whether an operator should act. False where nothing is known of the disk."""
+    """Return whether free space is low enough to warn an operator; False if it is unknown."""
     return usage.free_bytes < min(LITTLE_RATIO * usage.total_bytes, LITTLE_BYTES)
 
 
 class DiskSpace:
-    """full_peers: the other nodes whose disks are full, by their heartbeats."""
+    """Tracks whether this node's disk is full, and rejects commands that would add data.
+
+    `full_peers` returns the other nodes whose heartbeats report a full disk.
+    """
 
     def __init__(self, reserve: Reserve, full_peers: Callable[[], Set[int]]) -> None:
         self._reserve, self._full_peers = reserve, full_peers
@@ -75,29 +79,30 @@ class DiskSpace:
         self.full = False
 
     def look(self, usage: DiskUsage) -> None:
-        """Take in what the disk is like now."""
+        """Update the state from a new measurement of the disk, and log any change."""
         self._usage, reserve_bytes = usage, self._reserve.of(usage.total_bytes)
         full = usage.free_bytes < reserve_bytes * (ROOM_AGAIN if self.full else 1)
         if full and not self.full:
             log.error(
-                "the disk is full: %d MiB are free, %d MiB are kept in reserve; this node takes no "
-                "new mail as a leader and hands leadership over; free some or enlarge the disk",
+                "the disk is full: %d MiB are free and the reserve is %d MiB; this node "
+                "accepts no new mail as a leader and transfers its leadership; free some "
+                "space or enlarge the disk",
                 usage.free_bytes >> 20,
                 reserve_bytes >> 20,
             )
         elif self.full and not full:
-            log.info("the disk has room again: %d MiB are free", usage.free_bytes >> 20)
+            log.info("the disk is no longer full: %d MiB are free", usage.free_bytes >> 20)
         self.full = full
         warn = nearly_full(usage)
         if warn and not self._warned:
-            log.warning("%.0f %% of the disk are used", 100 * usage.used_ratio)
+            log.warning("the disk is %.0f %% full", 100 * usage.used_ratio)
         self._warned = warn
 
     def admit(self, command: command_pb2.Command, voters: Sequence[ReplicaId]) -> None:
-        """Whether a leader may propose this to these voters.
+        """Check that there is enough disk space for a leader to propose a command to `voters`.
 
-        Raises DiskFullError if it adds mail, and this disk or those of so many others are full that
-        the rest is no majority.
+        Raises DiskFullError if the command adds data, and either this disk is full or the voters
+        with free space are not a majority.
         """
         full_peers = self._full_peers()
         if not (self.full or full_peers) or not _adds(command):
@@ -106,7 +111,7 @@ class DiskSpace:
         majority_has_room = 2 * full < len(voters)
         if self.full or not majority_has_room:
             raise errors.DiskFullError(
-                f"{full} of {len(voters)} replicas have a full disk; deletes are taken",
+                f"{full} of {len(voters)} replicas have a full disk; deletions are still accepted",
                 retry_after_ms=NEXT_LEADER_MS if majority_has_room else None,
             )
 
@@ -114,10 +119,12 @@ class DiskSpace:
 async def hand_over_while_full(
     space: DiskSpace, usage: Callable[[], DiskUsage], hand_over_all: Callable[[], None]
 ) -> None:
-    """Look, and give away what is led here for as long as this disk is full. Until cancelled.
+    """Poll the disk, and transfer leadership away while it is full.
 
-    Nobody takes over whose disk is full too (consensus, heirs): then this node goes on to lead, and
-    takes deletes.
+    Runs until cancelled.
+
+    A replica whose disk is also full is never a transfer target. If there is no target, this node
+    remains the leader and accepts deletions.
     """
     while True:
         space.look(await asyncio.to_thread(usage))
@@ -127,9 +134,10 @@ async def hand_over_while_full(
 
 
 async def collect_garbage(space: DiskSpace, collect: Callable[[float], bool]) -> None:
-    """Give back the room of deleted mail, soon while this disk is full. Until cancelled.
+    """Periodically reclaim the space of deleted messages, more often while the disk is full.
 
-    collect: one step, if more than this share is garbage; True if there may be more.
+    Runs until cancelled. `collect` runs one step if the garbage exceeds the given fraction, and
+    returns True if more work may remain.
     """
     due_s = 0.0
     while True:
@@ -142,7 +150,7 @@ async def collect_garbage(space: DiskSpace, collect: Callable[[float], bool]) ->
             ):
                 pass
         except DiskError as error:
-            log.warning("the room of deleted mail cannot be given back now: %s", error)
+            log.warning("cannot reclaim the disk space of deleted messages now: %s", error)
         due_s = time.monotonic() + COLLECT_EVERY_S
 
 

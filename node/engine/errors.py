@@ -1,67 +1,69 @@
-"""Errors of the storage engine. Pure.
+"""The errors of the storage engine.
 
-A DiskError, CorruptionError or LostWritesError is never tried again on the same handle: the
-runtime ends the process, and the replicas concerned step aside. LogCorruptError (damage in one
-group's log) is in mailraft.node.common.interfaces, since consensus catches it.
+An operation that raised DiskError, CorruptionError or LostWritesError is never retried on the same
+handle. The runtime exits the process, and the affected replicas are quarantined. LogCorruptError,
+which reports corruption in one group's log, is defined in mailraft.node.common.interfaces because
+consensus catches it.
 """
 
 from __future__ import annotations
 
 
 class EngineError(Exception):
-    """Anything that the engine raises on purpose."""
+    """The base class of all errors that the storage engine raises deliberately."""
 
 
 class DiskError(EngineError):
-    """A write or a flush failed. What was written since the last flush may or may not be there."""
+    """A write or a flush failed, so the writes since the last flush may or may not be on disk."""
 
 
 class DiskFullError(DiskError):
-    """No space left on the disk. RocksDB latches this: only a new process can write again."""
+    """The disk has no space left. RocksDB rejects all further writes until the process restarts."""
 
 
 class CorruptionError(EngineError):
-    """Stored bytes are not what was written."""
+    """The stored data differs from what was written."""
 
 
 class FileDamagedError(CorruptionError):
-    """A file of the store is damaged, or cannot be read: whatever lies in the store is suspect."""
+    """A file of the store is corrupt or unreadable, so no data in the store can be trusted."""
 
 
 class LostWritesError(EngineError):
-    """The folder holds less than what was durable once: nothing in it may vote or serve."""
+    """The data directory lacks writes that were durable, so its replicas must not vote or serve."""
 
 
 class UnknownFormatError(EngineError):
-    """A record was written by a release that this one does not know."""
+    """A stored record has a format that only a newer release understands."""
 
 
 class StoreLockedError(EngineError):
-    """Another process has the folder open."""
+    """Another process has the data directory open."""
 
 
 class StoreClosedError(EngineError):
-    """The store was closed, or its simulated machine has crashed since."""
+    """The store was closed, or its simulated machine has crashed."""
 
 
 class WrongClusterError(EngineError):
-    """The folder belongs to another cluster."""
+    """The data directory belongs to another cluster."""
 
 
 class WrongNodeError(EngineError):
-    """The folder belongs to another node of this cluster."""
+    """The data directory belongs to another node of this cluster."""
 
 
 class UnknownGroupError(EngineError):
-    """No replica of this group lives here."""
+    """This store has no replica of the requested group."""
 
 
 class GroupExistsError(EngineError):
-    """Another replica of the group, or the same one with another birth, lives here already."""
+    """The store already has a replica of the group, with another id or initial configuration."""
 
 
 class InvalidWriteError(EngineError):
-    """A write would break the log or the state (a gap, a falling term, an index applied twice).
+    """A write would corrupt the log or the state, which indicates a bug in the caller.
 
-    A bug of the caller. Nothing of its batch was written.
+    Examples are a gap in the log, a decreasing term, and an index that is applied twice. No part of
+    the batch was written.
     """

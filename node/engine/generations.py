@@ -1,7 +1,7 @@
-"""Generations of a group's state and bodies: their views, and when one can be removed. Pure.
+"""Manages the generations of a group's state and bodies: their views and their removal.
 
-A snapshot comes in under a generation of its own and is switched to by one write; what it replaces
-is removed when its last view is gone. Numbers are never given twice.
+A snapshot is received under a new generation, and a single write makes it live. The replaced
+generation is removed when its last view is released. Generation numbers are never reused.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _Key = tuple[GroupId, int]
 
 
 class Generations:
-    """One view per live generation, and the generations that wait to be removed."""
+    """Holds one view per live generation, and the list of generations that await removal."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -34,13 +34,13 @@ class Generations:
         return found
 
     def changed(self, state: GroupState, effects: Effects) -> None:
-        """Rows of the live generation were written."""
+        """Update the cached rows of the live generation after `effects` were written."""
         view = self._views.get((state.group, state.birth.generation))
         if view is not None:
             view.changed(effects)
 
     def applied(self, group: GroupId, generation: int) -> AppliedPosition | None:
-        """What a generation says that it holds."""
+        """Return the applied position stored in a generation, or None if it has none."""
         prefix = keys.state_prefix(group, generation)
         row = self._backend.get(keys.STATE, prefix + keys.SHARD_RECORD)
         return records.decode_applied(row) if row is not None else None
@@ -53,8 +53,9 @@ class Generations:
         return bool(self._retired)
 
     def drop_unread(self, batch: Batch) -> bool:
-        """Remove what is no longer read; a scan that has begun is pinned and goes on. True if any
-        is.
+        """Add deletions for retired generations without views, and return whether there were any.
+
+        A scan that has already started is pinned, so it is not affected.
         """
         unread = [key for key in self._retired if key not in self._views]
         self._retired = [key for key in self._retired if key in self._views]
@@ -64,17 +65,17 @@ class Generations:
 
 
 def sweep(backend: Backend, batch: Batch, group: GroupId, birth: GroupBirth) -> None:
-    """At start: remove the rows of every generation but the live one."""
+    """At startup, delete the rows of all generations of a group except the live one."""
     live = birth.generation
     for first, end in ((0, live), (live + 1, birth.burnt_generation + 1)):
         if first < end and _holds_anything(backend, group, first, end):
-            # No further than what was given: a range that covers generations to come would make
-            # RocksDB flush before each ingests.
+            # Delete only reserved generations. A range that also covered future generations would
+            # make RocksDB flush before it ingests each of them.
             _delete(batch, group, first, end)
 
 
 def sweep_all(backend: Backend, batch: Batch, group: GroupId, last: int) -> None:
-    """At start: remove what a replica that was removed from here has left, up to a generation."""
+    """At startup, delete the rows that a removed replica left in generations up to `last`."""
     if _holds_anything(backend, group, 0, last + 1):
         _delete(batch, group, 0, last + 1)
 

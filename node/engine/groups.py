@@ -1,4 +1,4 @@
-"""The state of each group in memory, so that a write needs no read. Pure."""
+"""Keeps each group's storage state in memory, so that a write does not need a read."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from mailraft.node.engine.errors import UnknownGroupError
 from mailraft.node.engine.files.checksum import EMPTY_DIGEST
 from mailraft.node.engine.records import AppliedPosition, GroupBirth
 
-FIRST_GENERATION = 1  # 0 is what a record without the field says
+FIRST_GENERATION = 1  # 0 is the default value of a record that lacks the field.
 
 
 @dataclass(slots=True)
 class GroupState:
-    """One group as it is after the latest write, flushed or not."""
+    """The storage state of one group after its latest write, whether flushed or not."""
 
     group: GroupId
     birth: GroupBirth
@@ -36,17 +36,22 @@ class GroupState:
 
 
 def newborn(group: GroupId, birth: GroupBirth) -> GroupState:
-    """A group without entries: what lies below its base counts as applied."""
+    """Return the state of a group with an empty log; everything up to its base counts as
+    applied.
+    """
     base = birth.base
     applied = AppliedPosition(base.index, base.term, EMPTY_DIGEST)
     return GroupState(group, birth, HardState(), base.index, applied)
 
 
 def load_group(backend: Backend, group: GroupId) -> GroupState:
-    """Read one group's rows; raises UnknownGroupError, CorruptionError, UnknownFormatError."""
+    """Load a group's state from the store.
+
+    Raises UnknownGroupError, CorruptionError or UnknownFormatError.
+    """
     data = backend.get(keys.META, keys.group_record(group))
     if data is None:
-        raise UnknownGroupError(f"group {group} has no replica here")
+        raise UnknownGroupError(f"group {group} has no replica in this store")
     state = newborn(group, records.decode_group(data))
     voted = backend.get(keys.META, keys.hard_state(group))
     if voted is not None:

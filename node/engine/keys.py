@@ -1,14 +1,15 @@
-"""Every key of a node's store. Pure: may be imported by any room of the node.
+"""Builds and parses all keys of a node's store.
 
-Big-endian integers, so that byte order is number order. Column families:
+The module is pure, so any package of the node may import it. Integers are big-endian, so byte order
+equals numeric order. There are four column families:
 
-  meta   node, groups and hard states
-  log    entries without bodies           (group, index)
-  body   packed message bodies            (group, generation, index, ordinal)
-  state  what the state machine keeps     (group, generation) + a relative key
+- `meta` holds the node's identity, the group records and the hard states.
+- `log` holds log entries without bodies, keyed by (group, index).
+- `body` holds encoded message bodies, keyed by (group, generation, index, ordinal).
+- `state` holds the state machine's rows, keyed by (group, generation) and a relative key.
 
-Relative keys (what a StateMachine sees) begin with the slot of their account, so that a later
-version can move a slot by copying ranges; shard-wide rows come behind every slot.
+A StateMachine sees only relative keys. They start with the hash slot of their account, so that a
+later version can move a slot by copying key ranges. Shard-wide rows sort after all slots.
 """
 
 from __future__ import annotations
@@ -35,22 +36,22 @@ def hard_state(group: int) -> bytes:
 
 
 def gone_group(group: int) -> bytes:
-    """-> the highest generation that a replica which was removed from here has used."""
+    """Return the key that stores the highest generation used by a group's removed replica."""
     return b"gone" + U32.pack(group)
 
 
-GONE_GROUPS = (b"gone", b"gonf")  # half-open range over every gone_group
-GROUP_RECORDS = (b"group", b"grouq")  # half-open range over every group_record
+GONE_GROUPS = (b"gone", b"gonf")  # The half-open range of all gone_group() keys.
+GROUP_RECORDS = (b"group", b"grouq")  # The half-open range of all group_record() keys.
 
 
 def group_of_record(key: bytes) -> int:
-    """Of a group_record() or gone_group() key."""
+    """Return the group number in a group_record() or gone_group() key."""
     return int(U32.unpack(key[-4:])[0])
 
 
 # ---- log and bodies ------------------------------------------------------------------------------
 
-INDEX_END = 2**64 - 1  # behind the index of every entry
+INDEX_END = 2**64 - 1  # Greater than the index of any entry.
 
 _LOG = struct.Struct(">IQ")
 _BODY = struct.Struct(">IIQI")
@@ -75,7 +76,10 @@ def body_position(key: bytes) -> tuple[int, int]:
 
 
 def relative_body_position(key: bytes) -> tuple[int, int]:
-    """Of a body() key without group and generation, as snapshots have it."""
+    """Return the index and ordinal in a body key that lacks its group and generation prefix.
+
+    Snapshots carry body keys in this form.
+    """
     index, ordinal = _POSITION.unpack(key)
     return index, ordinal
 
@@ -91,17 +95,17 @@ def state_prefix(group: int, generation: int) -> bytes:
 
 
 # ---- state: relative keys ------------------------------------------------------------------------
-# account rows: slot u16 | length u8 | account id | family u8 | ...
-# shard rows:   0xFFFF | family u8 | ...
+# Account rows are keyed as: slot u16 | length u8 | account id | family u8 | ...
+# Shard rows are keyed as: 0xFFFF | family u8 | ...
 
 _SHARD = b"\xff\xff"
 _BLOBS = _SHARD + b"\x02"
 _REQUESTS = _SHARD + b"\x03"
 _REQUEST_COUNTS = _SHARD + b"\x05"
-SHARD_RECORD = _SHARD + b"\x01"  # written by the engine with every applied entry
+SHARD_RECORD = _SHARD + b"\x01"  # The engine writes this row with every applied entry.
 
-SHARD_ROWS = _SHARD  # every account row lies before it
-SHARD_CLOCK = _SHARD + b"\x04"  # the state machine's clock and its count of requests
+SHARD_ROWS = _SHARD  # All account rows sort before this key.
+SHARD_CLOCK = _SHARD + b"\x04"  # The state machine's clock and its request count.
 
 _ACCOUNT, _MAILBOX, _NAME, _ROLE, _MESSAGE, _UID, _CHANGE, _ACCESS, _RECEIVED, _THREAD = range(
     1, 11
@@ -110,9 +114,9 @@ _TOUCHED, _VANISHED, _THREAD_MEMBER, _KEYWORD, _DOOMED, _EXPUNGED, _EXPUNGED_AT,
     11, 19
 )
 _UPLOAD, _PASSWORD = 19, 20
-_TOMBSTONE = 255  # behind every other row of its account
-_TIME_BIAS = 1 << 63  # so that times before 1970 sort first
-# A family and what its keys go on with.
+_TOMBSTONE = 255  # Sorts after every other row of its account.
+_TIME_BIAS = 1 << 63  # Makes times before 1970 sort first.
+# These formats encode a row family followed by the fields of its keys.
 _ACCOUNT_FAMILY = bytes((_ACCOUNT,))
 _FAMILY_U32, _FAMILY_U64 = struct.Struct(">BI"), struct.Struct(">BQ")
 _FAMILY_TWO_U64 = struct.Struct(">BQQ")
@@ -122,11 +126,11 @@ _MAILBOX_TIME = struct.Struct(">BIQI")  # mailbox, time or MODSEQ, UID
 
 _READ_OFTEN = frozenset({_ACCOUNT, _MAILBOX, _ROLE})
 
-ACCOUNT_HEADER_BYTES = 3  # slot and length, before the account id
+ACCOUNT_HEADER_BYTES = 3  # The slot and the length that precede the account id.
 
 
 def account_prefix(slot: int, account: bytes) -> bytes:
-    """Everything of one account; account is 1-255 bytes."""
+    """Return the key prefix of all rows of an account. The account id has 1 to 255 bytes."""
     return U16.pack(slot) + bytes((len(account),)) + account
 
 
@@ -139,17 +143,17 @@ def account_record(prefix: bytes) -> bytes:
 
 
 def is_account_record(key: bytes) -> bool:
-    """Whether it is the record of an account, which every change of the account writes."""
+    """Return whether a key is that of an account record, which every account change rewrites."""
     return key[:2] != _SHARD and key[-1] == _ACCOUNT and len(key) == key[2] + 4
 
 
 def is_message_record(key: bytes) -> bool:
-    """Whether it is the record of a message that is in a mailbox."""
+    """Return whether a key is that of the record of a message in a mailbox."""
     return key[:2] != _SHARD and len(key) == key[2] + 12 and key[key[2] + 3] == _MESSAGE
 
 
 def is_read_often(key: bytes) -> bool:
-    """Whether it is the record of an account or a mailbox, or of which mailbox has a role."""
+    """Return whether a key is that of an account record, a mailbox record or a mailbox role."""
     if key[:2] == _SHARD or len(key) <= ACCOUNT_HEADER_BYTES:
         return False
     family = key[2] + ACCOUNT_HEADER_BYTES
@@ -161,12 +165,15 @@ def mailbox_record(prefix: bytes, mailbox: int = 0) -> bytes:
 
 
 def mailbox_name(prefix: bytes, parent: int, name: bytes = b"") -> bytes:
-    """-> mailbox number: sibling names are unique."""
+    """Return the key that maps a parent and a name to a mailbox number.
+
+    Sibling names are unique.
+    """
     return prefix + _FAMILY_U32.pack(_NAME, parent) + name
 
 
 def mailbox_role(prefix: bytes, role: int) -> bytes:
-    """-> mailbox number: at most one mailbox has a role."""
+    """Return the key that maps a role to the number of the one mailbox that has it."""
     return prefix + _FAMILY_U32.pack(_ROLE, role)
 
 
@@ -175,13 +182,13 @@ def message_record(prefix: bytes, message: int = 0) -> bytes:
 
 
 def messages_named(prefix: bytes, targets: Iterable[bytes]) -> list[bytes]:
-    """The message_record() of each that index rows name by their values."""
+    """Return the message record key for each encoded message number read from an index row."""
     head = prefix + bytes((_MESSAGE,))
     return [head + target for target in targets]
 
 
 def uid(prefix: bytes, mailbox: int, number: int = 0) -> bytes:
-    """-> message number: a mailbox in UID order."""
+    """Return the key of the UID index, which maps a mailbox's UIDs to message numbers."""
     return prefix + _UID_KEY.pack(_UID, mailbox, number)
 
 
@@ -190,33 +197,36 @@ def uid_of(key: bytes) -> int:
 
 
 def uids_of(rows: Iterable[tuple[bytes, bytes]]) -> list[int]:
-    """Of uid() or received() keys with their values."""
+    """Return the UID of each row of the UID index or the received-time index."""
     return [int.from_bytes(key[-4:]) for key, _ in rows]
 
 
 def received(prefix: bytes, mailbox: int, time_ms: int, uid_number: int = 0) -> bytes:
-    """-> message number: a mailbox in the order of received times, UIDs breaking ties."""
+    """Return the key of the index that orders a mailbox by received time and then by UID.
+
+    The value is the message number.
+    """
     return prefix + _MAILBOX_TIME.pack(_RECEIVED, mailbox, time_ms + _TIME_BIAS, uid_number)
 
 
 def received_mailbox(prefix: bytes, mailbox: int) -> bytes:
-    """What every received() key of a mailbox begins with."""
+    """Return the prefix of all received-time index keys of a mailbox."""
     return prefix + _FAMILY_U32.pack(_RECEIVED, mailbox)
 
 
 def received_of(key: bytes) -> tuple[int, int]:
-    """Time and UID of a received() key."""
+    """Return the received time and the UID in a key of the received-time index."""
     _, _, time_ms, uid_number = _MAILBOX_TIME.unpack(key[-_MAILBOX_TIME.size :])
     return time_ms - _TIME_BIAS, uid_number
 
 
 def uid_mailbox(prefix: bytes, mailbox: int) -> bytes:
-    """What every uid() key of a mailbox begins with."""
+    """Return the prefix of all UID index keys of a mailbox."""
     return prefix + _FAMILY_U32.pack(_UID, mailbox)
 
 
 def thread_key(prefix: bytes, digest: int) -> bytes:
-    """What an account knows of one message id (hashed)."""
+    """Return the key of an account's threading record for one hashed Message-ID."""
     return prefix + _FAMILY_U64.pack(_THREAD, digest)
 
 
@@ -225,64 +235,81 @@ def change(prefix: bytes, modseq: int = 0) -> bytes:
 
 
 def touched(prefix: bytes, mailbox: int, modseq: int = 0, uid_number: int = 0) -> bytes:
-    """-> message number: what is in a mailbox, by when it last changed there (changes_rows.py)."""
+    """Return the key of the index that orders a mailbox's messages by their last MODSEQ.
+
+    The value is the message number.
+    """
     return prefix + _MAILBOX_TIME.pack(_TOUCHED, mailbox, modseq, uid_number)
 
 
 def vanished(prefix: bytes, mailbox: int, modseq: int = 0, uid_number: int = 0) -> bytes:
-    """-> nothing: a UID that left a mailbox under a MODSEQ (changes_rows.py)."""
+    """Return the key that records the removal of a UID from a mailbox at a MODSEQ.
+
+    The value is empty.
+    """
     return prefix + _MAILBOX_TIME.pack(_VANISHED, mailbox, modseq, uid_number)
 
 
 def mailbox_change_of(key: bytes) -> tuple[int, int]:
-    """MODSEQ and UID of a touched() or vanished() key."""
+    """Return the MODSEQ and the UID in a touched() or vanished() key."""
     _, _, modseq, uid_number = _MAILBOX_TIME.unpack(key[-_MAILBOX_TIME.size :])
     return modseq, uid_number
 
 
 def thread_member(prefix: bytes, thread: int, message: int = 0) -> bytes:
-    """-> nothing: the messages of a thread that are in a mailbox."""
+    """Return the key that lists a message as a member of a thread while it is in a mailbox.
+
+    The value is empty.
+    """
     return prefix + _FAMILY_TWO_U64.pack(_THREAD_MEMBER, thread, message)
 
 
 def keyword(prefix: bytes, mailbox: int, name: bytes = b"") -> bytes:
-    """How many messages of a mailbox have a keyword."""
+    """Return the key that counts the messages in a mailbox that have a keyword."""
     return prefix + _FAMILY_U32.pack(_KEYWORD, mailbox) + name
 
 
 def doomed_mailbox(prefix: bytes, mailbox: int = 0) -> bytes:
-    """The record of a deleted mailbox, until the last of its messages is removed."""
+    """Return the key that holds a deleted mailbox's record until all its messages are removed."""
     return prefix + _FAMILY_U32.pack(_DOOMED, mailbox)
 
 
 def expunged(prefix: bytes, message: int = 0) -> bytes:
-    """A message that can be undeleted."""
+    """Return the key of the record of an expunged message that can still be undeleted."""
     return prefix + _FAMILY_U64.pack(_EXPUNGED, message)
 
 
 def expunged_at(prefix: bytes, mailbox: int, modseq: int = 0, message: int = 0) -> bytes:
-    """-> nothing: expunged() messages by when they were expunged, from a mailbox or (0) at all."""
+    """Return the key of the index that orders expunged messages by the MODSEQ of their removal.
+
+    There is one index per mailbox, and mailbox 0 indexes the whole account. The value is empty.
+    """
     head = prefix + _FAMILY_U32.pack(_EXPUNGED_AT, mailbox)
     return head + U64.pack(modseq) + U64.pack(message)
 
 
 def expires(prefix: bytes, time_ms: int = 0, message: int = 0) -> bytes:
-    """-> nothing: expunged() messages by when they can be undeleted no more."""
+    """Return the key of the index that orders expunged messages by their undelete deadline.
+
+    The value is empty.
+    """
     return prefix + _FAMILY_TWO_U64.pack(_EXPIRES, time_ms, message)
 
 
 def message_of(key: bytes) -> int:
-    """The message of a thread_member(), expunged(), expunged_at() or expires() key."""
+    """Return the message number in a thread_member(), expunged(), expunged_at() or expires()
+    key.
+    """
     return int(U64.unpack(key[-8:])[0])
 
 
 def tombstone(prefix: bytes) -> bytes:
-    """What is left of a deleted account."""
+    """Return the key of the tombstone that remains after an account is deleted."""
     return prefix + bytes((_TOMBSTONE,))
 
 
 def account_rows(prefix: bytes) -> tuple[bytes, bytes]:
-    """Half-open range over all rows of an account but its tombstone."""
+    """Return the half-open key range of all rows of an account except its tombstone."""
     return prefix, tombstone(prefix)
 
 
@@ -291,7 +318,7 @@ def blob_access(prefix: bytes, index: int, ordinal: int) -> bytes:
 
 
 def upload(prefix: bytes, request_id: bytes = b"") -> bytes:
-    """Bytes on their way in, or a blob that no message refers to yet."""
+    """Return the key of an upload that is in progress, or whose blob no message refers to yet."""
     return prefix + bytes((_UPLOAD,)) + request_id
 
 
@@ -308,12 +335,15 @@ def is_blob(key: bytes) -> bool:
 
 
 def blob_of(key: bytes) -> tuple[int, int]:
-    """Index and ordinal of a blob() key."""
+    """Return the log index and the ordinal in a blob() key."""
     return relative_body_position(key[-_POSITION.size :])
 
 
 def request(bucket: int, request_id: bytes, account: bytes) -> bytes:
-    """What a request_id answered; `bucket` is its hour: one range delete expires a bucket."""
+    """Return the key that stores the response to a request_id, for idempotent retries.
+
+    `bucket` is the hour of the request, so that one range deletion expires a whole bucket.
+    """
     return _REQUESTS + U32.pack(bucket) + request_id + account
 
 
@@ -322,7 +352,7 @@ def request_bucket(bucket: int) -> bytes:
 
 
 def request_count(bucket: int) -> bytes:
-    """How many request rows a bucket holds."""
+    """Return the key that counts the request rows in a bucket."""
     return _REQUEST_COUNTS + U32.pack(bucket)
 
 
@@ -331,13 +361,16 @@ _CHORES = _SHARD + b"\x06"
 
 
 def chore(due_ms: int, kind: int = 0, account_prefix_: bytes = b"", number: int = 0) -> bytes:
-    """-> nothing: work that the leader proposes from a time on (mailstore/upkeep/chores.py)."""
+    """Return the key of a maintenance task that the leader proposes once `due_ms` has passed.
+
+    The value is empty.
+    """
     tail = account_prefix_ + U32.pack(number) if account_prefix_ else b""
     return _CHORES + _CHORE.pack(due_ms, kind) + tail
 
 
 def chore_of(key: bytes) -> tuple[int, int, bytes, int]:
-    """Due time, kind, account id and number of a chore() key."""
+    """Return the scheduled time, kind, account id and number in a maintenance task key."""
     at = len(_CHORES)
     due_ms, kind = _CHORE.unpack_from(key, at)
     account_header = key[at + _CHORE.size : -4]
@@ -345,12 +378,15 @@ def chore_of(key: bytes) -> tuple[int, int, bytes, int]:
 
 
 def free_body(due_ms: int, index: int = 0, ordinal: int = 0) -> bytes:
-    """-> nothing: a body that nothing refers to, by when it may be collected."""
+    """Return the key that schedules an unreferenced body for deletion at `due_ms`.
+
+    The value is empty.
+    """
     return _SHARD + b"\x07" + U64.pack(due_ms) + U64.pack(index) + U32.pack(ordinal)
 
 
 def free_body_of(key: bytes) -> tuple[int, int, int]:
-    """Due time, index and ordinal of a free_body() key."""
+    """Return the scheduled time, the log index and the ordinal in a free_body() key."""
     due_ms, index, ordinal = _FREE_BODY.unpack(key[-_FREE_BODY.size :])
     return due_ms, index, ordinal
 
@@ -360,32 +396,40 @@ _DEAD_BODY = struct.Struct(">QI")
 
 
 def dead_body(index: int, ordinal: int = 0) -> bytes:
-    """-> nothing: written by the engine, for a body that waits for its entry to leave the log."""
+    """Return the key that marks a deleted body whose log entry has not been compacted yet.
+
+    The engine writes these rows, and their value is empty.
+    """
     return _SHARD + b"\x08" + _DEAD_BODY.pack(index, ordinal)
 
 
 def dead_body_of(key: bytes) -> tuple[int, int]:
-    """Index and ordinal of a dead_body() key, whatever it begins with."""
+    """Return the log index and the ordinal in a dead_body() key, with or without its prefix."""
     index, ordinal = _DEAD_BODY.unpack(key[-_DEAD_BODY.size :])
     return index, ordinal
 
 
 def alias(slot: int, name: bytes = b"") -> bytes:
-    """What a name stands for that is no account; it is where an account of that id would be."""
+    """Return the key that stores the target of an alias.
+
+    An alias is stored in the slot that an account with the same name would have.
+    """
     return _SHARD + b"\x09" + U16.pack(slot) + name
 
 
 def alias_name(key: bytes) -> str:
-    """Of an alias() key."""
+    """Return the alias name in an alias() key."""
     return key[len(_SHARD) + 1 + U16.size :].decode()
 
 
-ALIASES = (_SHARD + b"\x09", _SHARD + b"\x0a")  # half-open range over every alias()
-DERIVATION = _SHARD + b"\x0a"  # how far what is derived from stored mail was made anew
+ALIASES = (_SHARD + b"\x09", _SHARD + b"\x0a")  # The half-open range of all alias() keys.
+# The progress of recomputing the data that is derived from stored messages.
+DERIVATION = _SHARD + b"\x0a"
 
 
 # ---- state of the meta group ---------------------------------------------------------------------
-# shard rows too; the clock and the requests of a mail shard are the same there.
+# These are shard-wide rows too. The meta group stores its clock and its requests under the same
+# keys as a mail shard.
 
 CLUSTER_HEAD = _SHARD + b"\x10"
 
@@ -407,12 +451,12 @@ CLUSTER_SHARDS = (cluster_shard(), _SHARD + b"\x13")
 CLUSTER_JOBS = (cluster_job(), _SHARD + b"\x14")
 
 
-DEAD_BODIES = (_SHARD + b"\x08", _SHARD + b"\x09")  # half-open range over every dead_body()
+DEAD_BODIES = (_SHARD + b"\x08", _SHARD + b"\x09")  # The half-open range of all dead_body() keys.
 
 
 def after(prefix: bytes) -> bytes:
-    """The first key behind every key that begins with prefix."""
+    """Return the smallest key that is greater than every key that starts with `prefix`."""
     trimmed = prefix.rstrip(b"\xff")
     if not trimmed:
-        raise ValueError("no key lies behind a prefix of 0xff bytes only")
+        raise ValueError("no key sorts after a prefix that consists only of 0xff bytes")
     return trimmed[:-1] + bytes((trimmed[-1] + 1,))

@@ -1,4 +1,4 @@
-"""Reads a group's log, and verifies each entry."""
+"""Reads a group's Raft log from the store, and verifies each entry."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ SAMPLES = 16
 
 
 def estimate_bytes(backend: Backend, state: GroupState) -> int:
-    """About what a group's log takes without bodies: so many rows, each as large as some of them.
+    """Estimate the size of a group's log, without bodies, from a sample of its entries.
 
-    Counting all would cost a start 5 µs an entry of every group.
+    Reading every entry of every group would slow down startup.
     """
     first, last = state.birth.base.index + 1, state.last_index
     count = last - first + 1
@@ -38,7 +38,7 @@ def estimate_bytes(backend: Backend, state: GroupState) -> int:
 
 
 class GroupLog:
-    """As interfaces.LogReader. Follows the group: what is appended later is seen too."""
+    """Implements interfaces.LogReader for one group. It also sees entries appended later."""
 
     def __init__(
         self, backend: Backend, groups: Mapping[GroupId, GroupState], group: GroupId
@@ -48,7 +48,10 @@ class GroupLog:
         self._group = group
 
     def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
-        """As the protocol says; the cut is made before the next entry's bodies are read."""
+        """Return the verified entries from `first` to `last`, limited to about `max_bytes`.
+
+        The limit is checked before the bodies of the next entry are read.
+        """
         state = self._groups[self._group]
         first = max(first, state.birth.base.index + 1)
         last = min(last, state.last_index)
@@ -71,11 +74,14 @@ class GroupLog:
         except CorruptionError as error:
             raise records.log_corrupt(self._group, expected, str(error)) from error
         if expected <= last:
-            raise records.log_corrupt(self._group, expected, "it is missing")
+            raise records.log_corrupt(self._group, expected, "the entry is missing")
         return found
 
     def term(self, index: int) -> int | None:
-        """As the protocol says. Without the bodies the entry's checksum cannot be verified."""
+        """Return the term of an entry, or None if the index is outside the log.
+
+        The entry's checksum is not verified, because that would require reading its bodies.
+        """
         state = self._groups[self._group]
         if not state.birth.base.index < index <= state.last_index:
             return None
@@ -84,7 +90,7 @@ class GroupLog:
         except CorruptionError as error:
             raise records.log_corrupt(self._group, index, str(error)) from error
         if data is None:
-            raise records.log_corrupt(self._group, index, "it is missing")
+            raise records.log_corrupt(self._group, index, "the entry is missing")
         return records.parse_entry(self._group, index, data).term
 
     def _entry(self, state: GroupState, index: int, data: bytes) -> Entry:
@@ -103,12 +109,15 @@ class GroupLog:
         bodies = tuple(body for body in found if body is not None)
         if len(bodies) < len(wanted):
             ordinal = found.index(None)
-            raise records.log_corrupt(self._group, index, f"its body {ordinal} is missing")
+            raise records.log_corrupt(self._group, index, f"body {ordinal} is missing")
         return bodies
 
 
 def stored_log(backend: Backend, state: GroupState, log: GroupLog) -> StoredLog:
-    """What a replica starts from. Verifies both ends of its log. Raises LogCorruptError."""
+    """Return the log state that a replica starts from, after checking the first and last entry.
+
+    Raises LogCorruptError.
+    """
     base, last_term = state.birth.base, state.birth.base.term
     if state.last_index > base.index:
         log.term(base.index + 1)
@@ -117,7 +126,7 @@ def stored_log(backend: Backend, state: GroupState, log: GroupLog) -> StoredLog:
         raise records.log_corrupt(
             state.group,
             state.applied.index,
-            f"it was applied, but the log ends at {state.last_index}",
+            f"the entry was applied, but the log ends at {state.last_index}",
         )
     return StoredLog(
         replica=state.birth.replica,
@@ -135,7 +144,10 @@ def stored_log(backend: Backend, state: GroupState, log: GroupLog) -> StoredLog:
 
 
 def configurations_in(backend: Backend, state: GroupState) -> tuple[tuple[int, Configuration], ...]:
-    """(index, configuration) of every CONFIGURATION entry in the log, proven. Reads no bodies."""
+    """Return the index and the verified configuration of every CONFIGURATION entry in a log.
+
+    No message bodies are read.
+    """
     found: list[tuple[int, Configuration]] = []
     first, last = state.birth.base.index + 1, state.last_index
     start, end = keys.log_entry(state.group, first), keys.log_entry(state.group, last + 1)

@@ -1,4 +1,4 @@
-"""Verifies the checksums in files of RocksDB's logs and manifests. Pure."""
+"""Pure functions that verify the record checksums of RocksDB write-ahead logs and manifests."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Final
 
 import google_crc32c
 
-# RocksDB's log_format: blocks that no record reaches over; a record begins with its checksum,
-# length and kind, and some kinds go on with the number of their log.
+# In RocksDB's log_format, a file consists of blocks, and no record crosses a block boundary. A
+# record starts with its checksum, length and type. Recyclable types add the log number.
 BLOCK_BYTES: Final = 32 * 1024
 _RECORD = struct.Struct("<IHB")
 _RECYCLABLE: Final = frozenset((5, 6, 7, 8, 11))
@@ -16,8 +16,9 @@ _CRC_MASK: Final = 0xA282EAD8
 
 
 def damaged_block(data: bytes) -> int | None:
-    """Where the first block lies of which a record is damaged; None where all are whole, but for
-    one that is half there, with none behind it: the end that a killed process leaves.
+    """Return the offset of the first block with a corrupt record, or None if there is none.
+
+    An incomplete record at the very end is not corruption, because a killed process leaves one.
     """
     for at in range(0, len(data), BLOCK_BYTES):
         block = data[at : at + BLOCK_BYTES]
@@ -28,7 +29,7 @@ def damaged_block(data: bytes) -> int | None:
 
 
 def _goes_on(block: bytes) -> bool:
-    """Whether records follow a place that looks like the end of all."""
+    """Return whether a valid record follows the apparent end of the records in a block."""
     at = 0
     while (size := _record_bytes(block, at)) > 0:
         at += size
@@ -36,7 +37,7 @@ def _goes_on(block: bytes) -> bool:
 
 
 def _record_bytes(block: bytes, at: int) -> int:
-    """Of the whole record there; 0 where there is none."""
+    """Return the size of the valid record at an offset in a block, or 0 if there is none."""
     if len(block) - at < _RECORD.size:
         return 0
     checksum, length, kind = _RECORD.unpack_from(block, at)
@@ -47,7 +48,10 @@ def _record_bytes(block: bytes, at: int) -> int:
 
 
 def is_whole(block: bytes, *, last: bool) -> bool:
-    """A block of a log: records do not reach over its end. last: what is missing comes later."""
+    """Return whether all records in one block of a RocksDB log file are valid.
+
+    If `last` is true, the block is the end of the file and may be incomplete.
+    """
     at = 0
     while len(block) - at >= _RECORD.size:
         checksum, length, kind = _RECORD.unpack_from(block, at)

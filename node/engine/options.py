@@ -1,4 +1,4 @@
-"""Options of RocksDB, by column family."""
+"""The RocksDB options for the database and for each column family."""
 
 from __future__ import annotations
 
@@ -19,22 +19,25 @@ from mailraft.node.engine import keys
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
-_WINDOW_BITS: Final = -14  # RocksDB's default; zstd takes no notice
+_WINDOW_BITS: Final = -14  # This is RocksDB's default; zstd ignores it.
 _STATE_DICTIONARY_BYTES: Final = 64 * KIB
-_QUICK, _USUAL = 1, 3  # levels of zstd
+_QUICK, _USUAL = 1, 3  # Compression levels of zstd.
 
 
 @dataclass(frozen=True, slots=True)
 class StoreOptions:
-    """What an operator may size. Memory is about block cache + memtables, whatever the data."""
+    """The store settings that an operator can tune.
 
-    # A message takes about 400 bytes of it, and what was read from its header (Derived).
+    Memory use is about the block cache plus the memtables, regardless of the amount of data.
+    """
+
+    # Each cached message takes about 400 bytes, plus the fields derived from its header.
     block_cache_bytes: int = 256 * MIB
     memtable_bytes: int = 64 * MIB
-    # Table and blob files held open; each costs a descriptor and its footer in memory.
+    # Each open table or blob file costs a file descriptor and the memory for its footer.
     max_open_files: int = 512
     background_jobs: int = 2
-    # What a start replays at most: 119 MiB/s were measured.
+    # The limit on the write-ahead log, which bounds the replay time at startup.
     wal_bytes_max: int = 256 * MIB
 
 
@@ -42,25 +45,27 @@ def database_options(options: StoreOptions) -> Options:
     db = Options(raw_mode=True)
     db.create_if_missing(True)
     db.create_missing_column_families(True)
-    # The default, but said: the others either drop synced data or leave holes. What this one
-    # drops behind a damaged place is found by the watermark.
+    # This is the default, but it is set explicitly because the other modes either drop synced data
+    # or leave holes. The watermark detects what this mode drops after a corrupt record.
     db.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
     db.set_paranoid_checks(True)
     db.set_max_total_wal_size(options.wal_bytes_max)
-    # recycle_log_file_num stays 0: logs that are written over look like lost writes. An ingested
-    # table takes a sequence number that is in no log, and after a power cut between two logs a
-    # start refuses ("SST file is ahead of WALs"). The scrub would take old records for damage.
+    # recycle_log_file_num stays 0, because overwritten logs look like lost writes. An ingested
+    # table takes a sequence number that is in no log, so after a power failure between two logs
+    # RocksDB would fail to open ("SST file is ahead of WALs"). The scrub would also report old
+    # records as corruption.
     db.set_max_open_files(options.max_open_files)
     db.set_max_background_jobs(options.background_jobs)
-    # No stall: the loop must not wait for a flush. RocksDB's own slowdown triggers stay.
+    # Stalling is disabled because the event loop must not wait for a memtable flush. RocksDB's own
+    # slowdown triggers remain active.
     db.set_write_buffer_manager(WriteBufferManager(options.memtable_bytes, False))
-    # Spread the write-back of tables instead of one burst that delays the next log sync.
+    # Spread the write-back of tables, because one burst would delay the next log sync.
     db.set_bytes_per_sync(MIB)
     db.set_avoid_unnecessary_blocking_io(True)
     db.set_skip_stats_update_on_db_open(True)
-    # One thread writes: memtables need no room for more at a time.
+    # Only one thread writes, so the memtables need no support for concurrent writers.
     db.set_allow_concurrent_memtable_write(False)
-    # Its own text log, bounded.
+    # Limit the size of RocksDB's diagnostic log.
     db.set_keep_log_file_num(4)
     db.set_max_log_file_size(16 * MIB)
     db.set_max_manifest_file_size(64 * MIB)
@@ -68,7 +73,7 @@ def database_options(options: StoreOptions) -> Options:
 
 
 def family_options(options: StoreOptions) -> dict[str, Options]:
-    """By name, for every column family."""
+    """Return the RocksDB options of every column family, keyed by its name."""
     cache = Cache(options.block_cache_bytes)
     return {
         keys.META: _family(cache, MIB),
@@ -89,13 +94,13 @@ def _family(
     family.set_bottommost_compression_type(DBCompressionType.zstd())
     table = BlockBasedOptions()
     table.set_block_cache(cache)
-    # A miss holds the GIL for a disk read: index and filter blocks are cached before data, the
-    # tops of them and all of level 0 never leave.
+    # A cache miss holds the GIL during a disk read. Index and filter blocks therefore have priority
+    # over data blocks, and their top level and all of level 0 are pinned.
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     table.set_pin_top_level_index_and_filter(True)
-    # In parts: whole, the filter of one large table is larger than a shard of the cache, is never
-    # kept, and each get reads all of it (3.9 MB were seen in a mailbox of 400,000 messages).
+    # The index and filters are partitioned. The unpartitioned filter of a large table exceeds one
+    # shard of the cache, so it would never be cached and every get would read all of it.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_block_size(block_bytes)
     table.set_format_version(5)
@@ -107,41 +112,49 @@ def _family(
 
 
 def _zstd(family: Options) -> Options:
-    """From the first table on: what no compaction has taken yet is a tenth of a young store."""
+    """Enable zstd for all levels, because a tenth of a young store is not yet compacted."""
     family.set_compression_type(DBCompressionType.zstd())
     family.set_compression_options(_WINDOW_BITS, _QUICK, 0, 0)
     return family
 
 
 def _log(cache: Cache, options: StoreOptions) -> Options:
-    """Written once, read back within seconds or by a slow follower, by position: no filter."""
+    """Return the options of the log column family, which needs no Bloom filter.
+
+    Entries are written once and read by index, either within seconds or for a slow follower.
+    """
     return _zstd(_family(cache, options.memtable_bytes // 4, bloom_bits=0))
 
 
 def _body(cache: Cache, options: StoreOptions) -> Options:
-    """Bodies lie in blob files, so that compaction moves their references and not the bytes."""
+    """Return the options of the body column family, which stores its values in blob files.
+
+    Compaction then moves only references to the bodies, not their bytes.
+    """
     family = _family(cache, options.memtable_bytes // 2)
     family.set_enable_blob_files(True)
     family.set_min_blob_size(512)
     family.set_blob_file_size(64 * MIB)
-    # Compressed where they entered.
+    # Bodies are already compressed when they enter the cluster.
     family.set_blob_compression_type(DBCompressionType.none())
-    # Left on, each compaction would copy the oldest bodies, whether there is garbage among them or
-    # not. RocksBackend.collect_garbage() switches it on for a while.
+    # With garbage collection enabled, every compaction would copy the oldest bodies even if none
+    # were deleted. RocksBackend.collect_garbage() enables it temporarily.
     family.set_enable_blob_gc(False)
     return family
 
 
 def _state(cache: Cache, options: StoreOptions) -> Options:
-    """Read at any place of a large mailbox, so blocks are small; each table of the last level has a
-    dictionary for them, trained on samples of its own rows. That takes 390 bytes a message, where
-    LZ4 takes 560, and zstd 440 in blocks four times as large.
+    """Return the options of the state column family, which is tuned for random reads.
+
+    Blocks are small, and each table in the last level has a zstd dictionary trained on its own
+    rows. A message then takes 390 bytes, compared with 560 for LZ4 and 440 for zstd with blocks
+    four times as large.
     """
     family = _zstd(_family(cache, options.memtable_bytes // 4, block_bytes=4 * KIB))
     family.set_bottommost_compression_options(
         _WINDOW_BITS, _USUAL, 0, _STATE_DICTIONARY_BYTES, True
     )
-    # Most rows that a delivery looks for are not there: its request_id, its message id.
+    # Most rows that a delivery looks up, such as its request_id and Message-ID, do not exist.
     family.set_memtable_prefix_bloom_ratio(0.02)
     family.set_memtable_whole_key_filtering(True)
     family.set_bottommost_zstd_max_train_bytes(100 * _STATE_DICTIONARY_BYTES, True)

@@ -1,6 +1,7 @@
-"""Lowers the priority of RocksDB's own threads, so that calls get a scarce core before they do.
+"""Lowers the priority of RocksDB's background threads, so that RPCs get the CPU first.
 
-RocksDB offers nice 19 only. At that a busy machine would starve its threads until writes stall.
+RocksDB itself only offers nice 19, at which a busy machine would starve the threads until writes
+stall.
 """
 
 from __future__ import annotations
@@ -13,24 +14,28 @@ from typing import Final
 
 log = logging.getLogger(__name__)
 
-# Added to the nice value of the process, by the name of the thread. Writes stop when memtables are
-# not flushed in time, while compaction may fall far behind.
+# These increments are added to the nice value of the process, by thread name. Flush threads get the
+# smaller one because a late memtable flush stops writes, whereas compaction may lag far behind.
 NICER: Final = {"rocksdb:high": 5, "rocksdb:low": 10}
 _THREADS: Final = Path("/proc/self/task")
 
 
 def lower_background() -> None:
-    """Once a database is open: all of a process share these threads, and they never end."""
+    """Lower the priority of RocksDB's background threads, after a database has been opened.
+
+    All databases of a process share these threads, and the threads never exit.
+    """
     try:
         own = os.getpriority(os.PRIO_PROCESS, os.getpid())
         for thread in _THREADS.iterdir():
-            with suppress(FileNotFoundError, ProcessLookupError):  # another thread, that has ended
+            # An unrelated thread has exited in the meantime.
+            with suppress(FileNotFoundError, ProcessLookupError):
                 nicer = NICER.get((thread / "comm").read_text("ascii", "replace").strip())
                 if nicer is not None:
                     os.setpriority(os.PRIO_PROCESS, int(thread.name), own + nicer)
     except OSError as error:
         log.warning(
-            "compaction keeps the priority of calls, and may delay them: %s. "
-            "Allow the system call setpriority",
+            "cannot lower the priority of compaction, which may delay requests: %s. Allow "
+            "the setpriority system call",
             error,
         )

@@ -1,4 +1,4 @@
-"""Encodes and decodes the engine's stored records. Pure."""
+"""Pure functions that encode and decode the records stored by the engine."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FORMAT = 1
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Whose folder it is, and the feature level that its cluster had when it was last written."""
+    """The cluster and node that own a data directory, and the last stored feature level."""
 
     cluster_id: str
     node: int
@@ -35,9 +35,10 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class GroupBirth:
-    """Who a replica is, where its log begins, and which generation of its keys is live.
+    """The stored metadata of a replica: its id, the base of its log and its live generation.
 
-    `burnt_generation` is the highest number ever given: rows of a failed snapshot may lie under it.
+    `reserved_generation` is the highest generation ever allocated. Rows of a failed snapshot may be
+    stored under it.
     """
 
     replica: ReplicaId
@@ -51,7 +52,7 @@ class GroupBirth:
 
 @dataclass(frozen=True, slots=True)
 class AppliedPosition:
-    """The last entry whose effects are in the state, and the digest over all effects so far."""
+    """The last entry whose effects are in the state, and the digest of all effects up to it."""
 
     index: int
     term: int
@@ -62,7 +63,10 @@ _M = TypeVar("_M", bound=Message)
 
 
 def _parse(record: _M, data: bytes, *, newest: int = FORMAT) -> _M:
-    """Fill a record that has a `format` field; raises CorruptionError or UnknownFormatError."""
+    """Parse `data` into a record that has a `format` field, and check the format.
+
+    Raises CorruptionError or UnknownFormatError.
+    """
     name = type(record).__name__
     try:
         record.ParseFromString(data)
@@ -70,11 +74,11 @@ def _parse(record: _M, data: bytes, *, newest: int = FORMAT) -> _M:
         raise CorruptionError(f"a stored {name} cannot be parsed: {error}") from error
     found = getattr(record, "format", 0)
     if not found:
-        raise CorruptionError(f"a stored {name} carries no format")
+        raise CorruptionError(f"a stored {name} has no format version")
     if found > newest:
         raise UnknownFormatError(
-            f"a stored {name} has format {found}, this release knows {newest}: "
-            "start the release that wrote this folder, or a newer one"
+            f"a stored {name} has format {found}, but this release supports only up to "
+            f"{newest}: start the release that wrote this data directory, or a newer one"
         )
     return record
 
@@ -86,7 +90,10 @@ def encode_identity(identity: Identity) -> bytes:
 
 
 def decode_identity(data: bytes) -> Identity:
-    """Raises UnknownFormatError for a cluster whose level this version does not understand."""
+    """Decode a node's identity record.
+
+    Raises UnknownFormatError if this release does not support the stored feature level.
+    """
     record = _parse(record_pb2.NodeRecord(), data, newest=feature_levels.LEVEL)
     return Identity(record.cluster_id, record.node, record.format)
 
@@ -105,7 +112,7 @@ def decode_configuration(record: raft_pb2.Configuration) -> Configuration:
 
 
 def configuration_of(entry: Entry) -> Configuration:
-    """The payload of a CONFIGURATION entry. Raises CorruptionError."""
+    """Decode the payload of a CONFIGURATION entry. Raises CorruptionError."""
     return decode_configuration(_parse(raft_pb2.Configuration(), entry.payload))
 
 
@@ -127,7 +134,8 @@ def encode_group(birth: GroupBirth) -> bytes:
 def decode_group(data: bytes) -> GroupBirth:
     record = _parse(record_pb2.GroupRecord(), data)
     base = LogBase(record.base_index, record.base_term, decode_configuration(record.configuration))
-    burnt = max(record.burnt_generation, record.generation)  # a first release burnt none
+    # The first release did not store reserved generations.
+    burnt = max(record.burnt_generation, record.generation)
     return GroupBirth(
         record.replica,
         base,
@@ -165,7 +173,7 @@ def decode_applied(data: bytes) -> AppliedPosition:
 
 
 def encode_entry(entry: Entry) -> bytes:
-    """An entry without its bodies; the checksum covers them too."""
+    """Encode a log entry without its bodies, but with a checksum that also covers the bodies."""
     return record_pb2.LogRecord(
         format=FORMAT,
         term=entry.term,
@@ -177,7 +185,7 @@ def encode_entry(entry: Entry) -> bytes:
 
 
 def parse_entry(group: int, index: int, data: bytes) -> record_pb2.LogRecord:
-    """A skeleton as stored, not yet verified. Raises LogCorruptError."""
+    """Parse a stored log record without verifying its checksum. Raises LogCorruptError."""
     try:
         return _parse(record_pb2.LogRecord(), data)
     except CorruptionError as error:
@@ -187,13 +195,13 @@ def parse_entry(group: int, index: int, data: bytes) -> record_pb2.LogRecord:
 def decode_entry(
     group: int, index: int, record: record_pb2.LogRecord, bodies: tuple[bytes, ...]
 ) -> Entry:
-    """The entry, verified. Raises LogCorruptError."""
+    """Build an entry from its record and bodies, and verify it. Raises LogCorruptError."""
     try:
         entry = Entry(index, record.term, EntryKind(record.kind), record.payload, bodies)
     except ValueError as error:
         raise log_corrupt(group, index, str(error)) from error
     if entry_checksum(entry) != record.crc32c:
-        raise log_corrupt(group, index, "its checksum does not match")
+        raise log_corrupt(group, index, "the checksum does not match")
     return entry
 
 

@@ -1,7 +1,8 @@
-"""RocksDB as a backend.Backend. With options.py the only code that uses rocksdict.
+"""Implements backend.Backend with RocksDB.
 
-Every call but flush() and collect_garbage() holds the GIL: these two belong to threads of their
-own, the others to the event loop's. rocksdict raises bare Exception with RocksDB's status as text.
+Only this module and options.py use rocksdict. flush() and collect_garbage() release the GIL and run
+on their own threads. All other calls hold the GIL and run on the event loop's thread. rocksdict
+raises a bare Exception with RocksDB's status as its text.
 """
 
 from __future__ import annotations
@@ -46,10 +47,10 @@ from mailraft.node.engine.errors import (
 from mailraft.node.engine.files.folder import check_manifest
 from mailraft.node.engine.options import StoreOptions, database_options, family_options
 
-INCOMING_FOLDER = "incoming"  # tables of a snapshot that is being received
+INCOMING_FOLDER = "incoming"  # Holds the tables of a snapshot that is being received.
 
-# Blob files that one step of collect_garbage() rewrites. The step takes as much room as they hold
-# until it ends; new bodies wait in level 0 meanwhile, and so does close().
+# The number of blob files that one step of collect_garbage() rewrites. Until it ends, a step needs
+# as much extra space as these files hold, new bodies wait in level 0, and close() blocks.
 FILES_A_STEP: Final = 8
 
 _FULL = ("No space left on device", "Disk quota exceeded")
@@ -71,13 +72,13 @@ class RocksBatch:
         self.raw.delete(key, self._handles[family])
 
     def delete_range(self, family: str, start: bytes, end: bytes) -> None:
-        # A reversed range is an error that RocksDB latches: every later write would fail.
+        # RocksDB treats a reversed range as a permanent error, after which every write would fail.
         if start < end:
             self.raw.delete_range(start, end, self._handles[family])
 
 
 class RocksTable:
-    """A table file beside the database, on the same file system, so that it is moved in."""
+    """An SST file that is written on the database's file system, so that ingestion can move it."""
 
     def __init__(self, path: Path, options: Options) -> None:
         self.path = path
@@ -110,10 +111,11 @@ class RocksTable:
 
 
 class RocksPinned:
-    """One iterator: wherever it seeks, it sees the moment at which it was made."""
+    """A point-in-time view based on one iterator, which keeps its snapshot across seeks."""
 
     def __init__(self, cursor: RdictIter, bounds: ReadOptions, to_error: _ToError) -> None:
-        self._cursor, self._bounds, self._to_error = cursor, bounds, to_error  # freed in this order
+        # The attributes must be freed in this order.
+        self._cursor, self._bounds, self._to_error = cursor, bounds, to_error
 
     def rows(
         self, start: bytes, end: bytes, limit: int, *, reverse: bool = False
@@ -139,12 +141,13 @@ class RocksPinned:
 
 
 class RocksBackend:
-    """One open RocksDB. Families are its column families of keys.COLUMN_FAMILIES."""
+    """An open RocksDB database with the column families in keys.COLUMN_FAMILIES."""
 
     def __init__(self, path: Path, options: StoreOptions, *, read_only: bool = False) -> None:
-        """Open or create. Raises StoreLockedError, CorruptionError, DiskError, DiskFullError.
+        """Open the database, or create it if it does not exist.
 
-        read_only: nothing that lies there changes, and every write fails.
+        With `read_only`, no file is modified and every write fails. Raises StoreLockedError,
+        CorruptionError, DiskError or NoSpaceError.
         """
         self._path = path
         self.on_damage: Callable[[FileDamagedError], None] = lambda _: None
@@ -199,7 +202,8 @@ class RocksBackend:
         return RocksPinned(*self._cursor(family, end, cache=True), self._unread)
 
     def _cursor(self, family: str, end: bytes, *, cache: bool) -> tuple[RdictIter, ReadOptions]:
-        # set_iterate_lower_bound sets the *upper* bound (rocksdict 0.3.29): never used here.
+        # set_iterate_lower_bound is not used, because in rocksdict 0.3.29 it sets the *upper*
+        # bound.
         bounds = ReadOptions()
         bounds.set_iterate_upper_bound(end)
         bounds.fill_cache(cache)  # type: ignore[call-arg]  # its stub lacks the argument
@@ -241,7 +245,10 @@ class RocksBackend:
         return RocksTable(path, self._options[family])
 
     def ingest(self, family: str, tables: Sequence[Table]) -> None:
-        """Holds the loop for about 15 ms: once a snapshot, at its receiver."""
+        """Ingest finished tables into a column family.
+
+        This blocks the event loop briefly, once per received snapshot.
+        """
         self._open()
         options = IngestExternalFileOptions()
         options.set_move_files(True)
@@ -273,29 +280,34 @@ class RocksBackend:
                 raise self._unwritten("collect garbage", error) from error
 
     def _collect(self, share: float) -> bool:
-        """RocksDB copies what is alive in the oldest blob files into new ones, so that step by step
-        each file has its turn.
+        """Run one garbage collection step, and return whether it rewrote any files.
+
+        RocksDB copies the live bodies of the oldest blob files into new files, so successive steps
+        reach every file.
         """
         bodies = self._families[keys.BODY]
 
         def size_bytes(of: str) -> int:
             return bodies.property_int_value(f"rocksdb.{of}") or 0
 
-        # A deleted body counts as garbage once compaction has brought both together.
+        # A deleted body counts as garbage only after compaction has merged it with its tombstone.
         _compact(bodies, BottommostLevelCompaction.skip())
-        live_bytes = size_bytes("live-blob-file-size")  # of files, what is garbage in them too
+        # The size of the live files, including their garbage.
+        live_bytes = size_bytes("live-blob-file-size")
         if size_bytes("live-blob-file-garbage-size") <= share * live_bytes:
             return False
         found = [status for each in self._path.glob("*.blob") if (status := _status(each))]
         if any(each.st_nlink > 1 for each in found):
-            return False  # copy_to() shared them: copies would take room, and give none back
-        # What earlier steps replaced takes room for as long as a scan reads it.
+            # A checkpoint shares these files, so rewriting them would use space without freeing
+            # any.
+            return False
+        # Files replaced by earlier steps occupy space for as long as a scan is reading them.
         replaced_bytes = size_bytes("total-blob-file-size") - live_bytes
         room_bytes = self.usage().free_bytes // 2 - replaced_bytes
         files = min(FILES_A_STEP, room_bytes // max(each.st_size for each in found))
         if files <= 0:
             return False
-        # RocksDB rounds down: half a file more, so that it is never one less.
+        # RocksDB rounds down, so add half a file to avoid selecting one file too few.
         cutoff = min(1.0, (files + 0.5) / len(found))
         bodies.set_options(
             {
@@ -325,16 +337,18 @@ class RocksBackend:
             raise _write_error("copy", error) from error
 
     def close(self) -> None:
-        """Let go of the folder. RocksDB writes its memtables out first, and a step of
-        collect_garbage() ends, so it may take a while.
+        """Close the database and release its directory.
 
-        Its lock is released when the last scan is dropped too. Raises DiskError.
+        This can be slow, because RocksDB flushes its memtables and a running garbage collection
+        step must finish. The directory lock is released only when the last scan is dropped too.
+        Raises DiskError.
         """
         db, self._db = self._db, None
         with self._collecting:
-            pass  # no step begins any more
+            pass  # Wait for a running step; no new step can start now.
         families = list(self._families.values())  # tidy: a plain dict
-        # Emptied, not replaced: a batch that is still held would keep the lock through them.
+        # The dictionaries are cleared in place, because a batch that still refers to them would
+        # otherwise keep the database locked.
         self._families.clear()
         self._handles.clear()
         if db is None:
@@ -348,25 +362,32 @@ class RocksBackend:
 
     def _open(self) -> Rdict:
         if self._db is None:
-            raise StoreClosedError(f"{self._path} was closed")
+            raise StoreClosedError(f"the store in {self._path} is closed")
         return self._db
 
     def _unread(self, error: Exception) -> EngineError:
-        """The error of a read. Damage is reported at once, even if the error is caught."""
+        """Convert a failed read to an EngineError, and report corruption through `on_damage`.
+
+        Corruption is reported here so that it is noticed even if the caller catches the error.
+        """
         failed = _read_error(error)
         if isinstance(failed, FileDamagedError):
             self.on_damage(failed)
         return failed
 
     def _unwritten(self, what: str, error: Exception) -> DiskError:
-        """RocksDB takes no writes any more once a compaction has read something damaged."""
+        """Convert a failed write to a DiskError, and report corruption through `on_damage`.
+
+        RocksDB rejects all writes once a compaction has read corrupt data.
+        """
         if "Corruption" in str(error):
             self.on_damage(FileDamagedError(str(error)))
         return _write_error(what, error)
 
 
-# rocksdict copies the address of a bound, not its bytes: `bounds` has to live as long as the
-# cursor seeks and steps, or the scan ends anywhere. Hence the parameter that nothing reads.
+# rocksdict stores the address of a bound, not its bytes. `bounds` must therefore outlive every seek
+# and step of the cursor, or the scan would end at an arbitrary key. That is why the functions below
+# take a parameter that they never read.
 
 
 _ToError = Callable[[Exception], EngineError]
@@ -384,7 +405,7 @@ def _ascend(
     except Exception as error:
         raise to_error(error) from error
     finally:
-        del cursor, bounds  # in this order
+        del cursor, bounds  # The cursor must be freed first.
 
 
 def _descend(
@@ -402,11 +423,11 @@ def _descend(
     except Exception as error:
         raise to_error(error) from error
     finally:
-        del cursor, bounds  # in this order
+        del cursor, bounds  # The cursor must be freed first.
 
 
 def _compact(family: Rdict, last_level: BottommostLevelCompaction) -> None:
-    """All of a family, beside RocksDB's own compactions. Without the GIL."""
+    """Compact a whole column family without the GIL, alongside RocksDB's own compactions."""
     options = CompactOptions()
     options.set_exclusive_manual_compaction(False)
     options.set_bottommost_level_compaction(last_level)
@@ -421,31 +442,31 @@ def _allocated_bytes(path: Path) -> int:
 def _status(path: Path) -> os.stat_result | None:
     try:
         return path.stat()
-    except FileNotFoundError:  # RocksDB deleted it meanwhile
+    except FileNotFoundError:  # RocksDB deleted the file in the meantime.
         return None
 
 
 def _open_error(path: Path, error: Exception) -> EngineError:
-    text = " ".join(str(error).split())  # RocksDB's may be several lines
+    text = " ".join(str(error).split())  # RocksDB's message may span several lines.
     if "/LOCK:" in text:
         return StoreLockedError(
-            f"{path} is in use: another process (or an unfinished scan of this one) has it open. "
-            "Stop the other mailraft node, or give this one a folder of its own"
+            f"{path} is in use: another process (or an unfinished scan in this one) has it "
+            "open. Stop the other mailraft node, or give this node its own data directory"
         )
-    # CURRENT may name a file that is not there, or never was.
+    # A corrupt CURRENT file may name a manifest that does not exist.
     names_nothing = "/MANIFEST-" in text and "No such file" in text
     if "Corruption" in text or names_nothing or _UNREADABLE in text:
         return FileDamagedError(
-            f"{path} does not open: {text}. Move the folder away and let the node be rebuilt "
-            "from its peers"
+            f"{path} cannot be opened: {text}. Move the data directory away and let the node "
+            "be rebuilt from its peers"
         )
     return _write_error("open", error)
 
 
 def _read_error(error: Exception) -> EngineError:
     if isinstance(error, DbClosedError | KeyError):
-        return StoreClosedError("the store was closed")
-    # A sector that cannot be read is as lost as one that reads as something else.
+        return StoreClosedError("the store is closed")
+    # An unreadable sector loses data just as a corrupt sector does.
     if "Corruption" in str(error) or _UNREADABLE in str(error):
         return FileDamagedError(str(error))
     return DiskError(f"read: {error}")

@@ -1,7 +1,7 @@
-"""Snapshots of a group: a pinned scan packed with checksums, and packs written to tables. Pure.
+"""Converts a group's state to checksummed snapshot chunks ("packs"), and packs to SST files.
 
-Both sides work a pack at a time, so that who drives them can give way in between. Keys travel
-relative to (group, generation), which differ between replicas.
+Both sides process one pack at a time, so that the caller can yield to the event loop in between.
+Keys are sent without their (group, generation) prefix, which differs between replicas.
 """
 
 from __future__ import annotations
@@ -19,29 +19,31 @@ from mailraft.node.engine.backend import Backend, Table
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.records import AppliedPosition
 
-# A pack is cut behind the row that passes one of these: about 3 ms of the loop at most.
+# A pack ends with the row that reaches either limit, which bounds the time that one pack blocks the
+# event loop.
 PACK_BYTES: Final = 256 * 1024
 PACK_ROWS: Final = 500
-# A table is finished behind the pack that passes this: finishing syncs it, about 6 ms.
+# A table is finished after the pack that reaches this size. Finishing syncs the table, which blocks
+# the event loop briefly.
 TABLE_BYTES: Final = 8 * 1024 * 1024
 
 _ROW = struct.Struct("<II")
 _HEAD = struct.Struct("<QII")
 _CRC = struct.Struct("<I")
 
-# As mailraft.internal.v1.SnapshotFamily.
+# The values match mailraft.internal.v1.SnapshotFamily.
 STATE_FAMILY, BODY_FAMILY = 1, 2
 _FAMILIES = ((STATE_FAMILY, keys.STATE), (BODY_FAMILY, keys.BODY))
 _NAMES = dict(_FAMILIES)
 
 
 class SnapshotDamagedError(Exception):
-    """What arrived is not what was sent, or not all of it. Nothing of it may come to life."""
+    """A received snapshot is corrupt or incomplete, so no part of it may be installed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pack:
-    """Rows of one family, as they travel."""
+    """One chunk of a snapshot: encoded rows of one column family, with a checksum."""
 
     number: int
     family: int
@@ -62,23 +64,26 @@ class Totals:
 
 
 def pack_of(number: int, family: int, row_count: int, rows: bytes) -> Pack:
-    """With its checksum."""
+    """Build a snapshot pack, and compute its checksum."""
     return Pack(number, family, row_count, rows, _checksum(number, family, row_count, rows))
 
 
 class SnapshotSource:
-    """A group as it is when this is made. All scans are pinned then, in one turn of the loop."""
+    """A point-in-time snapshot of a group's applied state, read as a sequence of packs.
+
+    The constructor pins all scans within one event loop iteration.
+    """
 
     def __init__(self, backend: Backend, state: GroupState, bodies_above: int = 0) -> None:
-        """Without the bodies of entries up to `bodies_above`."""
+        """Pin the group's state, omitting the bodies of the entries up to index `bodies_above`."""
         self.applied: AppliedPosition = state.applied
-        self.totals: Totals | None = None  # known behind the last pack
+        self.totals: Totals | None = None  # Set after the last pack has been read.
         group, generation = state.group, state.birth.generation
         prefix = state.state_prefix
         first_body = keys.body(group, generation, bodies_above + 1)
         self._scans = (
             (STATE_FAMILY, backend.scan(keys.STATE, prefix, keys.after(prefix))),
-            # Bodies of entries that are not applied belong to the log, which is not sent.
+            # The bodies of unapplied entries belong to the log, which a snapshot does not include.
             (
                 BODY_FAMILY,
                 backend.scan(
@@ -88,7 +93,7 @@ class SnapshotSource:
         )
 
     def packs(self) -> Iterator[Pack]:
-        """In order; each is read from disk when it is asked for. Raises CorruptionError."""
+        """Yield the snapshot's packs in order, reading each on demand. Raises CorruptionError."""
         count = rows = checksum = 0
         for family, scan in self._scans:
             for row_count, data in _cut(scan):
@@ -101,7 +106,7 @@ class SnapshotSource:
 
 
 class SnapshotSink:
-    """Writes packs into tables under a generation that is not read yet."""
+    """Writes received snapshot packs to SST files, under a generation that is not live yet."""
 
     def __init__(self, backend: Backend, group: GroupId, generation: int) -> None:
         self._backend, self._group, self._generation = backend, group, generation
@@ -115,12 +120,16 @@ class SnapshotSink:
         self.packs_held = 0
 
     def add(self, pack: Pack) -> None:
-        """Take the next pack. Raises SnapshotDamagedError, DiskError."""
+        """Verify the next pack and write its rows. Raises SnapshotDamagedError or DiskError."""
         if pack.number != self.packs_held:
-            raise SnapshotDamagedError(f"pack {pack.number} came behind {self.packs_held}")
+            raise SnapshotDamagedError(
+                f"received pack {pack.number}, but expected pack {self.packs_held}"
+            )
         rows = rows_of(pack)
         if pack.family not in _NAMES or pack.family < self._family:
-            raise SnapshotDamagedError(f"pack {pack.number} is of family {pack.family}")
+            raise SnapshotDamagedError(
+                f"pack {pack.number} has the unexpected family {pack.family}"
+            )
         if pack.family != self._family:
             self._finish_table()
             self._family, self._last_key = pack.family, b""
@@ -133,22 +142,24 @@ class SnapshotSink:
             self._finish_table()
 
     def finish(self, totals: Totals, applied: AppliedPosition) -> None:
-        """All packs are here: bring the tables in, durable.
+        """Verify the totals after the last pack, and durably ingest the tables.
 
-        Raises SnapshotDamagedError, DiskError.
+        Raises SnapshotDamagedError or DiskError.
         """
         held = Totals(self.packs_held, self._rows, self._checksum)
         if held != totals:
-            raise SnapshotDamagedError(f"{totals} were sent, {held} arrived")
+            raise SnapshotDamagedError(f"the sender reports {totals}, but {held} arrived")
         if self._applied != applied:
-            raise SnapshotDamagedError(f"it holds {self._applied}, not {applied}")
+            raise SnapshotDamagedError(
+                f"the snapshot contains {self._applied}, but {applied} was announced"
+            )
         self._finish_table()
         for family, name in _FAMILIES:
             if self._tables[family]:
                 self._backend.ingest(name, self._tables[family])
 
     def discard(self) -> None:
-        """It will not be finished."""
+        """Delete the table files of a snapshot that will not be finished."""
         for table in (*self._tables[STATE_FAMILY], *self._tables[BODY_FAMILY]):
             table.discard()
         if self._table is not None:
@@ -156,7 +167,9 @@ class SnapshotSink:
 
     def _put(self, key: bytes, value: bytes) -> None:
         if key <= self._last_key:
-            raise SnapshotDamagedError(f"row {key.hex()} comes behind {self._last_key.hex()}")
+            raise SnapshotDamagedError(
+                f"row {key.hex()} is out of order after row {self._last_key.hex()}"
+            )
         if self._table is None:
             self._table = self._backend.table(_NAMES[self._family])
         if self._family == STATE_FAMILY and key == keys.SHARD_RECORD:
@@ -172,11 +185,12 @@ class SnapshotSink:
 
 
 def _cut(scan: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
-    """(rows, their bytes), each cut at a pack's limits."""
+    """Split a scan at the pack limits, and yield the row count and encoded rows of each pack."""
     parts: list[bytes] = []
     count = size_bytes = 0
     for key, value in scan:
-        relative = key[keys.STATE_PREFIX_BYTES :]  # both families begin with group and generation
+        # Keys in both families start with the group and the generation.
+        relative = key[keys.STATE_PREFIX_BYTES :]
         parts += (_ROW.pack(len(relative), len(value)), relative, value)
         count += 1
         size_bytes += _ROW.size + len(relative) + len(value)
@@ -188,17 +202,17 @@ def _cut(scan: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
 
 
 def rows_of(pack: Pack) -> list[tuple[bytes, bytes]]:
-    """Its rows, proven. Raises SnapshotDamagedError."""
+    """Verify a pack and return its rows. Raises SnapshotDamagedError."""
     if pack.crc32c != _checksum(pack.number, pack.family, pack.row_count, pack.rows):
-        raise SnapshotDamagedError(f"pack {pack.number} arrived damaged")
+        raise SnapshotDamagedError(f"pack {pack.number} is damaged: its checksum does not match")
     rows = _unpack(pack)
     if len(rows) != pack.row_count:
-        raise SnapshotDamagedError(f"pack {pack.number} holds {len(rows)} rows")
+        raise SnapshotDamagedError(f"pack {pack.number} has the wrong number of rows: {len(rows)}")
     return rows
 
 
 def pack_row(key: bytes, value: bytes) -> bytes:
-    """A row as it travels."""
+    """Encode one row in the format used inside a snapshot pack."""
     return b"".join((_ROW.pack(len(key), len(value)), key, value))
 
 

@@ -1,10 +1,12 @@
-"""The storage engine of a node: logs, bodies and state of all its groups in one RocksDB.
+"""The storage engine of a node, which keeps the logs, bodies and state of all its groups.
 
-All writes go into one stream in program order, unsynced; one flush makes everything before it
-durable, for all groups. So what was applied can never be ahead of the log after a crash.
+All groups share one RocksDB database. Writes enter one write-ahead log in program order without
+fsync, and one flush makes all earlier writes durable for all groups. After a crash, the applied
+state therefore cannot be ahead of the Raft log.
 
-Threads: flush() belongs to a disk thread and collect_garbage() to a worker (they block on the disk
-and release the GIL), everything else to the event loop's. None imports asyncio.
+flush() runs on the disk thread and collect_garbage() on a worker thread, because they block on the
+disk and release the GIL. Everything else runs on the event loop's thread. The engine does not
+import asyncio.
 """
 
 from __future__ import annotations
@@ -46,7 +48,8 @@ from mailraft.node.engine.snapshot import SnapshotSink, SnapshotSource
 from mailraft.node.engine.view import StateView
 from mailraft.node.engine.writes import carry_out, put_group
 
-# Raft's log begins behind a first entry that every replica is born with (pysyncobj's index 1).
+# Every replica is created with an implicit first entry (pysyncobj's index 1), and its log starts
+# after that entry.
 BIRTH_INDEX: Final = 1
 BIRTH_TERM: Final = 0
 
@@ -56,7 +59,7 @@ COPY_FOLDER: Final = "db-copy"
 
 
 class Store:
-    """One node's folder, open. Made by Store.open()."""
+    """The open data directory of one node. Create an instance with `Store.open`."""
 
     def __init__(self, backend: Backend, watermark: Watermark) -> None:
         self._backend = backend
@@ -68,24 +71,24 @@ class Store:
 
     @property
     def feature_level(self) -> int:
-        """The cluster's, as stored in this folder."""
+        """The cluster's feature level, as stored in this data directory."""
         return self._owner.feature_level
 
     @classmethod
     def open(
         cls, path: Path, *, cluster_id: str, node: int, options: StoreOptions | None = None
     ) -> Self:
-        """Open a node's folder, or make a new one.
+        """Open a node's data directory, or create it if it does not exist.
 
-        Everything that is found is durable when this returns.
+        All existing data is durable when this method returns.
 
         Raises:
-            StoreLockedError: another process has it open.
-            WrongClusterError, WrongNodeError: it belongs to another one.
-            LostWritesError, CorruptionError: every replica in it has to step aside.
-            UnknownFormatError: a newer release wrote it.
-            DiskError, DiskFullError: the disk does not do its work.
-            OSError: the folder cannot be made.
+            StoreLockedError: Another process has the directory open.
+            WrongClusterError, WrongNodeError: The directory belongs to another cluster or node.
+            LostWritesError, CorruptionError: All replicas in it must be quarantined.
+            UnknownFormatError: A newer release wrote the directory.
+            DiskError, NoSpaceError: A disk operation failed.
+            OSError: The directory cannot be created.
         """
         make_folder(path / DATABASE_FOLDER)
         backend = RocksBackend(path / DATABASE_FOLDER, options or StoreOptions())
@@ -99,7 +102,9 @@ class Store:
         return store
 
     def claim(self, identity: Identity, *, where: str) -> None:
-        """Check whose folder it is and that nothing durable is missing; a new one becomes ours."""
+        """Verify the store's owner and that no durable write is missing, or initialize a new
+        store.
+        """
         data = self._backend.get(keys.META, keys.NODE)
         self._owner = identity
         if data is not None:
@@ -107,7 +112,8 @@ class Store:
             check_identity(self._owner, identity, where)
         self._check_nothing_lost(known=data is not None, where=where)
         if data is None:
-            # The mark first: a folder that has an identity has had a mark ever since.
+            # The watermark is written first, so that a store with an identity always has a
+            # watermark.
             self._watermark.record(self._backend.sequence, force=True)
             batch = self._backend.batch()
             batch.put(keys.META, keys.NODE, records.encode_identity(identity))
@@ -116,8 +122,9 @@ class Store:
         self._watermark.record(self._sync(), force=True)
 
     def raise_feature_level(self, level: int) -> None:
-        """No version that does not understand it opens this folder any more, from when this
-        returns: what the level allows may be in it from now on.
+        """Durably raise the stored feature level, so that older releases cannot open the store.
+
+        From then on the store may contain data that requires the new level.
         """
         if level <= self.feature_level:
             return
@@ -138,23 +145,26 @@ class Store:
         amnesic: bool = False,
         lost: bool = False,
     ) -> None:
-        """A new replica with an empty log, on disk when this returns. Again with the same: nothing.
+        """Durably create a replica with an empty log.
 
-        `amnesic`: it may have lived before, on a disk that is lost, and does not vote until it has
-        found out. `lost`: it has lived, for certain.
+        Repeating the same call has no effect.
 
-        Raises GroupExistsError when another replica, or another birth of this one, is there.
+        `rejoining` means that the replica may have existed before on a lost disk, so it must not
+        vote until it has rejoined. `lost` means that it certainly existed before. Raises
+        GroupExistsError if the group already has a replica here with a different id or a different
+        initial configuration.
         """
         if self._backend.get(keys.META, keys.group_record(group)) is not None:
             found = self._state(group).birth
-            # Once its log was compacted the birth is forgotten, and the replica's id has to do.
+            # After compaction the initial configuration is gone, so only the replica id can be
+            # compared.
             same_birth = found.base.index > BIRTH_INDEX or (
                 found.base.configuration == configuration
             )
             if found.replica != replica or not same_birth:
                 raise GroupExistsError(
-                    f"group {group} has replica {found.replica:#x} here (configuration "
-                    f"{found.base.configuration.version}), not {replica:#x} "
+                    f"group {group} already has replica {found.replica:#x} in this store "
+                    f"(configuration {found.base.configuration.version}), not {replica:#x} "
                     f"(configuration {configuration.version})"
                 )
             return
@@ -175,9 +185,12 @@ class Store:
         self._groups[group] = newborn(group, birth)
 
     def remove_group(self, group: GroupId) -> None:
-        """Forget a replica that is no longer a member; its rows go once they are no longer read.
+        """Remove a group's replica, if there is one.
 
-        Nothing where there is none. Durable with the next flush: until then it may come back.
+        Its rows are deleted once no view uses them.
+
+        The removal becomes durable with the next flush. A crash before that can restore the
+        replica.
         """
         if self._backend.get(keys.META, keys.group_record(group)) is None:
             return
@@ -195,25 +208,30 @@ class Store:
         self.drop_retired()
 
     def groups(self) -> list[tuple[GroupId, ReplicaId]]:
-        """Every group with a replica here, by ascending number."""
+        """Return the group and replica id of every replica in this store, ordered by group."""
         rows = self._backend.scan(keys.META, *keys.GROUP_RECORDS)
         return [
             (keys.group_of_record(key), records.decode_group(value).replica) for key, value in rows
         ]
 
     def load(self, group: GroupId) -> StoredLog:
-        """What a replica starts from. Verifies both ends of its log, not all that is between.
+        """Return the log state that a replica starts from.
 
-        Raises UnknownGroupError, LogCorruptError, CorruptionError.
+        Only the first and the last log entry are checked. Raises UnknownGroupError, LogCorruptError
+        or CorruptionError.
         """
         state = self._state(group)
         if state.birth.diverged:
-            raise CorruptionError(f"the state of group {group} is not that of its other replicas")
+            raise CorruptionError(
+                f"the replica of group {group} is quarantined: its state differs from that of "
+                "the other replicas"
+            )
         return stored_log(self._backend, state, self.log(group))
 
     def reach(self, group: GroupId) -> Reach:
-        """How far the replica's copy reaches, also of one that was set aside. Raises
-        UnknownGroupError, CorruptionError.
+        """Return how much of a group's replica is readable, even if the replica is quarantined.
+
+        Raises UnknownGroupError or CorruptionError.
         """
         return reach(self._backend, self._state(group), self.log(group))
 
@@ -222,17 +240,21 @@ class Store:
         return GroupLog(self._backend, self._groups, group)
 
     def view(self, group: GroupId) -> StateView:
-        """Of the generation that is live now; holding it keeps that generation on disk."""
+        """Return a view of a group's live generation. Holding it keeps that generation on disk."""
         return self._generations.view(self._state(group))
 
     def body(self, group: GroupId, index: int, ordinal: int) -> bytes | None:
-        """A packed body, or None. Its own header proves it (mailraft.wire.bodies)."""
+        """Return an encoded message body, or None if it is not stored.
+
+        The caller can verify the body with the checksum in its header (see mailraft.wire.bodies).
+        """
         generation = self._state(group).birth.generation
         return self._backend.get(keys.BODY, keys.body(group, generation, index, ordinal))
 
     def bodies(self, group: GroupId, *, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        """Keys and bytes of all bodies of applied entries, by position, as they are now; behind a
-        key. Past the cache.
+        """Iterate over the keys and bodies of a group's applied entries, starting after `after`.
+
+        The scan is a point-in-time view in key order, and it bypasses the block cache.
         """
         state = self._state(group)
         number, generation = state.group, state.birth.generation
@@ -241,52 +263,60 @@ class Store:
         return self._backend.scan(keys.BODY, start, end, cache=False)
 
     def log_range(self, group: GroupId) -> tuple[int, int]:
-        """Index of the entry that the log begins behind, and of its last one."""
+        """Return the base index, which precedes the first log entry, and the last index of a
+        log.
+        """
         state = self._state(group)
         return state.birth.base.index, state.last_index
 
     def rows(self, group: GroupId, *, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values of all that the state machine keeps, behind a key, past the cache."""
+        """Iterate over a group's state rows after the key `after`, bypassing the block cache."""
         prefix = self._state(group).state_prefix
         start, end = prefix + after + b"\0" * bool(after), keys.after(prefix)
         for key, value in self._backend.scan(keys.STATE, start, end, cache=False):
             yield key[len(prefix) :], value
 
     def is_lost(self, group: GroupId) -> bool:
-        """Whether the replica began again after damage, and does not know yet what it promised."""
+        """Return whether a replica was recreated after damage and has not finished rejoining."""
         return self._state(group).birth.lost
 
     def on_damage(self, damaged: Callable[[FileDamagedError], None]) -> None:
-        """Call `damaged` at once when a damaged file is met, even if the error is caught."""
+        """Register a callback that runs as soon as a corrupt file is found.
+
+        The callback runs even if the resulting error is caught.
+        """
         self._backend.on_damage = damaged
 
     def copy_to(self, folder: Path) -> None:
-        """Keep what is in this store now in `folder`, for as long as that is there. Raises
-        DiskError.
-        """
+        """Save a checkpoint of this store's current contents in a directory. Raises DiskError."""
         self._backend.copy_to(folder / COPY_FOLDER)
 
     def applied(self, group: GroupId) -> tuple[int, int, bytes]:
-        """(index, term, digest) of the last applied entry; the base's when none was."""
+        """Return the index, term and digest of a group's last applied entry.
+
+        If no entry has been applied, the values are those of the log's base.
+        """
         found = self._state(group).applied
         return found.index, found.term, found.digest
 
     def digests(self, group: GroupId) -> tuple[AppliedPosition, ...]:
-        """Of the newest applied entry, and before it of some that every replica keeps, ascending.
+        """Return a group's recent digest checkpoints and its latest digest, by ascending index.
 
-        A digest covers all that was applied before it. So only the newest is on disk, and a
-        replica that starts, or was just installed, has no others yet.
+        All replicas keep checkpoints at the same indexes. A digest covers everything applied before
+        it, so only the latest one is stored on disk. A replica that has just started or installed a
+        snapshot has no earlier ones yet.
         """
         state = self._state(group)
         return tuple(dict.fromkeys((*state.marks, state.applied)))
 
     def is_set_aside(self, group: GroupId) -> bool:
-        """Whether set_aside() was ever called on this replica."""
+        """Return whether a group's replica has been quarantined."""
         return self._state(group).birth.diverged
 
     def set_aside(self, group: GroupId) -> None:
-        """This replica's state is not that of its peers: load() refuses it from now on. Durable
-        with the next flush.
+        """Mark a group's replica as quarantined, so that `load` rejects it from now on.
+
+        The mark becomes durable with the next flush.
         """
         state = self._state(group).copy()
         state.birth = replace(state.birth, diverged=True)
@@ -295,13 +325,14 @@ class Store:
     # ---- writes ----------------------------------------------------------------------------------
 
     def write(self, writes: Iterable[Write]) -> int:
-        """Carry out writes in order, together or not at all, and visible at once.
+        """Execute writes atomically and in order, and return their sequence number.
 
-        Answers a sequence number: durable when flush() has answered that or more.
+        The writes are visible immediately. They are durable once flush() has returned this sequence
+        number or a higher one.
 
         Raises:
-            InvalidWriteError: a bug of the caller; nothing was written.
-            DiskError, DiskFullError: the store takes no more writes; end the process.
+            InvalidWriteError: The caller has a bug. Nothing was written.
+            DiskError, NoSpaceError: The store accepts no more writes, and the process must exit.
         """
         batch = self._backend.batch()
         changed: dict[GroupId, GroupState] = {}
@@ -328,14 +359,17 @@ class Store:
     # ---- snapshots (snapshot.py) -----------------------------------------------------------------
 
     def snapshot(self, group: GroupId, *, bodies_above: int = 0) -> SnapshotSource:
-        """What a group has applied, pinned now: what is written later does not show in it. Without
-        the bodies of entries up to `bodies_above`.
+        """Return a point-in-time snapshot of a group's applied state.
+
+        The snapshot omits the bodies of the entries up to index `bodies_above`.
         """
         return SnapshotSource(self._backend, self._state(group), bodies_above)
 
     def burn_generation(self, group: GroupId) -> int:
-        """A new generation to receive a snapshot into. Flush before its first row is ingested:
-        a number that is not on disk could be given again, and rows of two tries would mix.
+        """Reserve and return a new generation number for receiving a snapshot.
+
+        The caller must flush before it ingests any row. A reservation that is not durable could be
+        handed out again, which would mix the rows of two attempts.
         """
         state = self._state(group).copy()
         number = state.birth.burnt_generation + 1
@@ -344,20 +378,20 @@ class Store:
         return number
 
     def receive(self, group: GroupId, generation: int) -> SnapshotSink:
-        """Where the packs of a snapshot go; `generation` was burnt and flushed."""
+        """Return a sink for a snapshot's packs. `generation` must be reserved and flushed."""
         state = self._state(group)
         assert state.birth.generation < generation <= state.birth.burnt_generation
         return SnapshotSink(self._backend, group, generation)
 
     def drop_generation(self, group: GroupId, generation: int) -> None:
-        """Remove what a snapshot left that never came to life, of a replica that may be gone."""
+        """Delete the rows of a snapshot that was never installed, even if its replica is gone."""
         if group in self._groups and generation == self._groups[group].birth.generation:
             raise AssertionError(f"generation {generation} of group {group} is live")
         self._generations.retire(group, generation)
         self.drop_retired()
 
     def drop_retired(self) -> None:
-        """Remove generations that are live no more, once their last view is gone."""
+        """Delete the generations that are no longer live and have no remaining views."""
         if not self._generations.has_retired:
             return
         batch = self._backend.batch()
@@ -367,10 +401,10 @@ class Store:
             failpoints.hit("snapshot.after_drop")
 
     def flush(self) -> int:
-        """Make durable whatever was written before the call; answers its sequence number.
+        """Make all earlier writes durable, and return the last durable sequence number.
 
-        Blocks on the disk: for the disk thread only. Raises DiskError, DiskFullError; then what
-        is durable is unknown, and every later write and flush fails too.
+        The call blocks on the disk, so only the disk thread may make it. After a DiskError or
+        NoSpaceError it is unknown what is durable, and every later write and flush fails too.
         """
         sequence = self._sync()
         try:
@@ -382,44 +416,51 @@ class Store:
 
     @property
     def sequence(self) -> int:
-        """Of the latest write."""
+        """The sequence number of the latest write."""
         return self._backend.sequence
 
     @property
     def watermark_pending(self) -> bool:
-        """True when the last flush is not in the watermark yet.
+        """Whether the watermark file does not cover the last flush yet.
 
-        The runtime flushes once more after watermark.INTERVAL_SECONDS, so that a burst before a
-        silence is covered as well.
+        The runtime then flushes again after watermark.INTERVAL_SECONDS, so that a burst of writes
+        followed by silence is covered too.
         """
         return self._watermark.pending
 
     # ---- the disk --------------------------------------------------------------------------------
 
     def disk_usage(self) -> DiskUsage:
-        """Of the file system that the folder is on."""
+        """Return the size and free space of the file system that holds the data directory."""
         return self._backend.usage()
 
     def approximate_bytes(self) -> int:
-        """What this store's files take of the disk. Walks the folder: not for every request."""
+        """Return the disk space used by this store's files.
+
+        The call lists the directory, so it is too slow to make for every request.
+        """
         return self._backend.approximate_bytes()
 
     def collect_garbage(self, share: float) -> bool:
-        """One step of giving back the room of deleted bodies, if they take more than this share of
-        all. True if it did something: there may be more.
+        """Run one step of reclaiming the disk space of deleted message bodies.
 
-        Blocks on the disk, for seconds: for a worker thread. Raises DiskError, DiskFullError.
+        The step runs only if deleted bodies exceed the fraction `share` of all bodies. Returns True
+        if it did any work, in which case more may remain. The call blocks for seconds, so make it
+        on a worker thread. Raises DiskError or NoSpaceError.
         """
         return self._backend.collect_garbage(share)
 
     def figures(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
-        """RocksDB's own figures, by its names and by family. Of a store that is closed: none."""
+        """Return the named RocksDB properties per column family, or {} if the store is closed."""
         return {} if self._backend.closed else self._backend.figures(names)
 
     def close(self) -> None:
-        """Flush and let go of the folder; the disk thread has to be idle. Again: nothing.
+        """Flush and close the store.
 
-        Raises DiskError, DiskFullError. After a failed write or flush nothing is flushed.
+        Closing it again has no effect.
+
+        The disk thread must be idle. Nothing is flushed if an earlier write or flush failed. Raises
+        DiskError or NoSpaceError.
         """
         backend = self._backend
         try:
@@ -429,10 +470,10 @@ class Store:
             self._watermark.close()
             backend.close()
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- internals -------------------------------------------------------------------------------
 
     def _sweep(self) -> None:
-        """Remove what an earlier process left of snapshots: half received, or replaced."""
+        """Delete the partly received and the replaced snapshots that an earlier process left."""
         self._backend.drop_tables()
         batch = self._backend.batch()
         rows = self._backend.scan(keys.META, *keys.GROUP_RECORDS)
@@ -473,7 +514,7 @@ class Store:
             raise
 
     def _check_failed(self) -> None:
-        # A failed sync may have dropped dirty pages: one that succeeds later proves nothing.
+        # A failed fsync may have dropped dirty pages, so a later successful one proves nothing.
         if self._failed is not None:
             raise type(self._failed)(f"an earlier write failed: {self._failed}")
 
@@ -484,10 +525,11 @@ class Store:
         if mark is None:
             reason = f"its {WATERMARK_FILE} file is missing"
         elif found < mark:
-            reason = f"change {mark} was durable, but the last one found is {found}"
+            reason = f"sequence number {mark} was durable, but the store ends at {found}"
         else:
             return
         raise LostWritesError(
-            f"{where} has lost writes: {reason}. Acknowledged mail may be missing from it, so it "
-            "may not vote. Move the folder away and let the node be rebuilt from its peers"
+            f"{where} has lost writes: {reason}. Acknowledged mail may be missing from it, "
+            "so its replicas must not vote. Move the data directory away and let the node "
+            "be rebuilt from its peers"
         )

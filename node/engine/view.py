@@ -1,4 +1,4 @@
-"""A shard's state as the state machine sees it: keys without (shard, generation)."""
+"""Views of a shard's state for the state machine, with the (shard, generation) prefix removed."""
 
 from __future__ import annotations
 
@@ -8,18 +8,21 @@ from mailraft.node.common.interfaces import Delete, DeleteRange, Effects, Put, R
 from mailraft.node.engine import keys
 from mailraft.node.engine.backend import Backend, Pinned
 
-# Rows of one shard that are kept in memory: the accounts and mailboxes that were read last. Past it
-# the one that came first goes. Larger rows are read again.
+# Each shard caches this many recently read account and mailbox rows, and evicts the oldest first.
+# Rows above the size limit are not cached.
 KEPT_ROWS_MAX = 2_048
 KEPT_BYTES_MAX = 512
-ROWS_AT_ONCE = 64  # of a pinned scan: other reads move its iterator in between
+# A pinned scan reads in batches, because other reads move its shared iterator in between.
+ROWS_AT_ONCE = 64
 
 
 class StateView:
-    """As interfaces.LiveView, of one generation: a later one needs a new view.
+    """Implements interfaces.LiveView for one generation.
 
-    Each delivery reads its account, its mailbox and where the inbox is: kept in memory they cost a
-    tenth of a look into RocksDB.
+    A new generation needs a new view.
+
+    Every delivery reads its account, its mailbox and the inbox role, so the view caches such rows.
+    A cached read costs about a tenth of a RocksDB lookup.
     """
 
     def __init__(self, backend: Backend, prefix: bytes) -> None:
@@ -38,7 +41,10 @@ class StateView:
         return found
 
     def changed(self, effects: Effects) -> None:
-        """These were written. Whoever writes rows of the state has to say so."""
+        """Update the row cache after `effects` were written.
+
+        Every writer of state rows must call it.
+        """
         kept = self._kept
         if isinstance(effects, Rows):
             for key in kept.keys() & effects.put.keys():  # tidy: a plain dict
@@ -52,7 +58,8 @@ class StateView:
                     kept[effect.key] = effect.value
             elif type(effect) is Delete:
                 kept.pop(effect.key, None)
-            elif type(effect) is DeleteRange:  # rare
+            # This is rare, so clearing the whole cache is acceptable.
+            elif type(effect) is DeleteRange:
                 kept.clear()
 
     def get_many(self, wanted: Sequence[bytes]) -> list[bytes | None]:
@@ -61,7 +68,8 @@ class StateView:
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        # Not a generator itself: the scan is pinned now, not when its first pair is asked for.
+        # This method is not a generator, so that the scan is pinned now and not at its first
+        # iteration.
         rows = self._backend.scan(
             keys.STATE, self._prefix + start, self._prefix + end, reverse=reverse
         )
@@ -73,7 +81,7 @@ class StateView:
 
 
 class PinnedView:
-    """As interfaces.View, of one moment."""
+    """Implements interfaces.View for the state at one point in time."""
 
     def __init__(self, pinned: Pinned, prefix: bytes) -> None:
         self._pinned, self._prefix = pinned, prefix

@@ -1,10 +1,11 @@
-"""Carries out writes: appends, applied entries, compaction, snapshots. Pure.
+"""Translates writes (appends, applied entries, compaction, snapshots) into store changes.
 
-Each is checked first: a write that would break the log or the state raises InvalidWriteError.
+Each write is validated first. One that would corrupt the log or the state raises InvalidWriteError.
 
-A body that the state machine removed stays while its entry is in this replica's log, which is sent
-to peers and verified with its bodies. Until the log is compacted past it a row beside the state
-remembers it. The row is the engine's own: no effect names it, and it goes along with a snapshot.
+A body that the state machine has deleted is kept while its entry is in this replica's log, because
+log entries are sent to peers and verified together with their bodies. A marker row in the state
+records the pending deletion until the log is compacted past the entry. The marker belongs to the
+engine: no effect refers to it, and snapshots include it.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ from mailraft.node.engine.generations import Generations
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.records import AppliedPosition
 
-# Replicas are never all at one index. What they compare are the digests of the applied indexes that
-# MARK_EVERY divides: the same ones everywhere. So many are kept, 1,024 entries' worth.
+# Replicas are rarely at the same index, so they compare their digests at the applied indexes that
+# are multiples of MARK_EVERY. The last MARKS_MAX of these are kept, which covers 1,024 entries.
 MARK_EVERY: Final = 32
 MARKS_MAX: Final = 32
 
@@ -47,7 +48,10 @@ MARKS_MAX: Final = 32
 def carry_out(
     backend: Backend, generations: Generations, batch: Batch, state: GroupState, write: Write
 ) -> None:
-    """Changes the group, and adds its rows to the batch. Raises InvalidWriteError."""
+    """Validate a write, update the group's state and add the changed rows to `batch`.
+
+    Raises InvalidWriteError.
+    """
     match write:
         case AppendEntries():
             _append(batch, state, write)
@@ -80,11 +84,13 @@ def put_group(batch: Batch, state: GroupState) -> None:
 
 
 def _append(batch: Batch, state: GroupState, write: AppendEntries) -> None:
-    """Entries join the log without a gap and without covering what is there."""
+    """Append entries to the log. They must follow the last entry without a gap or an overlap."""
     group, generation = state.group, state.birth.generation
     for entry in write.entries:
         if entry.index != state.last_index + 1:
-            raise _invalid(state, f"appends entry {entry.index} behind {state.last_index}")
+            raise _invalid(
+                state, f"cannot append entry {entry.index} after entry {state.last_index}"
+            )
         state.last_index = entry.index
         batch.put(keys.LOG, keys.log_entry(group, entry.index), records.encode_entry(entry))
         places = [keys.body(group, generation, entry.index, n) for n in range(len(entry.bodies))]
@@ -92,12 +98,16 @@ def _append(batch: Batch, state: GroupState, write: AppendEntries) -> None:
 
 
 def _truncate(batch: Batch, state: GroupState, write: TruncateLog) -> None:
-    """Up to the end of the group, whatever is there. Later puts of the same batch survive. What was
-    applied, or lies at or below the base, was committed: it never goes.
+    """Delete all log entries and bodies of a group from `write.from_index` onwards.
+
+    Later puts in the same batch are not affected. Entries that are applied, or at or below the
+    base, are committed and can never be truncated.
     """
     floor = max(state.applied.index, state.birth.base.index)
     if write.from_index <= floor:
-        raise _invalid(state, f"truncates from {write.from_index}, but {floor} is committed")
+        raise _invalid(
+            state, f"cannot truncate from {write.from_index}, because {floor} is committed"
+        )
     state.last_index = min(state.last_index, write.from_index - 1)
     group, generation = state.group, state.birth.generation
     batch.delete_range(
@@ -111,22 +121,29 @@ def _truncate(batch: Batch, state: GroupState, write: TruncateLog) -> None:
 
 
 def _save(batch: Batch, state: GroupState, write: SaveHardState) -> None:
-    """Raft 5.1 and 5.2: terms never fall, and a vote is given once a term."""
+    """Store the hard state, after checking it against Raft sections 5.1 and 5.2.
+
+    A term never decreases, and a replica votes at most once per term.
+    """
     old, new = state.hard_state, write.hard_state
     if new.term < old.term:
-        raise _invalid(state, f"lowers the term from {old.term} to {new.term}")
+        raise _invalid(state, f"cannot lower the term from {old.term} to {new.term}")
     if new.term == old.term and old.voted_for not in {0, new.voted_for}:
         raise _invalid(
-            state, f"changes its vote in term {new.term} from {old.voted_for} to {new.voted_for}"
+            state,
+            f"cannot change the vote in term {new.term} from {old.voted_for} to {new.voted_for}",
         )
     state.hard_state = new
     batch.put(keys.META, keys.hard_state(state.group), records.encode_hard_state(new))
 
 
 def _apply(batch: Batch, state: GroupState, write: ApplyWrite) -> None:
-    """An entry is applied once, in order. Entries that change nothing may be left out."""
+    """Write an entry's effects together with the new applied position.
+
+    Entries must be applied once and in order, but entries without effects may be skipped.
+    """
     if write.index <= state.applied.index:
-        raise _invalid(state, f"applies entry {write.index} after {state.applied.index}")
+        raise _invalid(state, f"cannot apply entry {write.index} after entry {state.applied.index}")
     digest = chain_digest(state.applied.digest, write.effects)
     state.applied = AppliedPosition(write.index, write.term, digest)
     if not write.index % MARK_EVERY:
@@ -139,18 +156,18 @@ def _apply(batch: Batch, state: GroupState, write: ApplyWrite) -> None:
             batch.delete(keys.STATE, prefix + key)
     else:
         _write_effects(batch, state, effects)
-    _put_applied(batch, state)  # last, so that no effect can cover it
+    _put_applied(batch, state)  # This comes last, so that no effect can overwrite it.
 
 
 def _write_effects(batch: Batch, state: GroupState, effects: tuple[Effect, ...]) -> None:
     prefix = state.state_prefix
     for effect in effects:
-        if type(effect) is Put:  # nearly all of them
+        if type(effect) is Put:  # Fast path: nearly all effects are puts.
             batch.put(keys.STATE, prefix + effect.key, effect.value)
             continue
         match effect:
             case Put():
-                raise AssertionError("no class is below Put")
+                raise AssertionError("Put has no subclasses")
             case Delete(key):
                 batch.delete(keys.STATE, prefix + key)
             case DeleteRange(start, end):
@@ -164,11 +181,12 @@ def _write_effects(batch: Batch, state: GroupState, effects: tuple[Effect, ...])
 
 
 def _compact(backend: Backend, batch: Batch, state: GroupState, write: CompactLog) -> None:
-    """Only what was applied may leave the log; its start never moves back."""
+    """Advance the base of the log. Only applied entries can be compacted away."""
     first, last, applied = state.birth.base.index, write.base.index, state.applied.index
     if not first <= last <= applied:
         raise _invalid(
-            state, f"compacts to {last}: its log begins at {first}, {applied} is applied"
+            state,
+            f"cannot compact to {last}: the log starts at {first} and is applied up to {applied}",
         )
     state.birth = replace(state.birth, base=write.base)
     batch.delete_range(
@@ -179,18 +197,25 @@ def _compact(backend: Backend, batch: Batch, state: GroupState, write: CompactLo
 
 
 def _install(state: GroupState, write: InstallSnapshot, found: AppliedPosition | None) -> None:
-    """Go over to another generation, whose applied position is `found`.
+    """Switch a group to a snapshot's generation, after checking its stored applied position.
 
-    Only forward, but for a copy that an operator chose. What lies behind the snapshot in the log
-    goes: consensus installs none whose last entry the log holds.
+    The state only moves forward, unless an operator chose the copy. Log entries after the snapshot
+    are discarded, which is safe because consensus never installs a snapshot whose last entry is in
+    the log.
     """
     base = write.base
     if not state.birth.generation < write.generation <= state.birth.burnt_generation:
-        raise _invalid(state, f"installs generation {write.generation}, which was never begun")
+        raise _invalid(
+            state, f"cannot install generation {write.generation}, which was never reserved"
+        )
     if base.index <= state.applied.index and not write.anew:
-        raise _invalid(state, f"installs a snapshot of {base.index} over {state.applied.index}")
+        raise _invalid(
+            state,
+            f"cannot install a snapshot of index {base.index} over applied index "
+            f"{state.applied.index}",
+        )
     if found != AppliedPosition(base.index, base.term, write.digest):
-        raise _invalid(state, f"generation {write.generation} holds {found}, not {base}")
+        raise _invalid(state, f"generation {write.generation} contains {found}, not {base}")
     diverged = state.birth.diverged and not write.anew
     state.birth = replace(state.birth, base=base, generation=write.generation, diverged=diverged)
     state.last_index = base.index
@@ -198,10 +223,16 @@ def _install(state: GroupState, write: InstallSnapshot, found: AppliedPosition |
 
 
 def _succeed(state: GroupState, write: Succeed) -> None:
-    """Entries that change nothing are not counted as applied, so `applied` may be behind."""
+    """Give a replica a new id, and restart its log after `write.base`.
+
+    The applied index may lag behind the end of the log, because entries without effects are not
+    recorded as applied.
+    """
     base = write.base
     if base.index < state.last_index:
-        raise _invalid(state, f"goes on behind {base.index}, within its log")
+        raise _invalid(
+            state, f"cannot restart the log after {base.index}, which is before its last entry"
+        )
     state.birth = replace(state.birth, replica=write.replica, base=base, amnesic=False, lost=False)
     state.last_index = base.index
     state.applied, state.marks = AppliedPosition(base.index, base.term, state.applied.digest), ()
@@ -215,7 +246,7 @@ def _forget_log(backend: Backend, batch: Batch, state: GroupState) -> None:
 
 
 def _drop_dead_bodies(backend: Backend, batch: Batch, state: GroupState) -> None:
-    """Delete removed bodies whose entries have left the log."""
+    """Delete the bodies that are marked as deleted and whose entries have been compacted."""
     prefix = state.state_prefix
     start, end = keys.dead_body(0), keys.dead_body(state.birth.base.index + 1)
     for key, _ in backend.scan(keys.STATE, prefix + start, prefix + end):

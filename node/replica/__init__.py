@@ -1,1 +1,1 @@
-"""One replica of one shard: commands go into its log, and reads are answered at their level."""
+"""One replica of a shard, which proposes commands and serves reads at a consistency level."""

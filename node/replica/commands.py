@@ -1,5 +1,6 @@
-"""What a replica has to know of a command before it is applied: how large it is, whose, and whether
-it repeats another. Commands of the meta group are small, and of no account.
+"""Inspects a command before it is applied: its size, its accounts, and whether it is a retry.
+
+Commands of the meta group count as small and belong to no account.
 """
 
 from __future__ import annotations
@@ -9,14 +10,14 @@ from collections.abc import Set
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore.rules import MESSAGES_PER_COMMAND_MAX
 
-# Steps of upkeep, and what finds its messages itself: they say no number.
+# Maintenance steps and other commands that select their own messages do not state a count.
 _UNCOUNTED = frozenset({"do_chore", "collect_bodies", "undelete_messages"})
-# What a caller asks for besides what the fingerprint covers.
+# The request fields that the fingerprint does not cover, and that a retry must also match.
 _CONDITIONS = ("account_id", "recipients", "if_in_state", "if_object")
 
 
 def messages_of(command: object) -> int:
-    """How many messages it touches at most: applying one takes about 0.1 ms."""
+    """Return the maximum number of messages that a command affects, as a measure of its cost."""
     if not isinstance(command, command_pb2.Command):
         return 1
     action = command.WhichOneof("action")
@@ -39,12 +40,12 @@ def messages_of(command: object) -> int:
 
 
 def messages_in(payload: bytes) -> int:
-    """As messages_of, of all commands of an entry."""
+    """Return the maximum number of messages that all commands in a log entry's payload affect."""
     return sum(map(messages_of, command_pb2.CommandBatch.FromString(payload).commands[:]))
 
 
 def accounts_of(command: object) -> Set[str]:
-    """Whose mail it changes."""
+    """Return the ids of the accounts that a command modifies."""
     if not isinstance(command, command_pb2.Command):
         return frozenset()
     if command.HasField("deliver"):
@@ -54,16 +55,16 @@ def accounts_of(command: object) -> Set[str]:
 
 
 def request_of(command: object) -> bytes:
-    """What a repetition finds it by. Empty: its caller cannot repeat it."""
+    """Return the key that identifies retries of a command, or b"" if it has no request_id."""
     if not isinstance(command, command_pb2.Command) or not command.request_id:
         return b""
-    # A delivery to many is several commands under one request_id.
+    # A delivery to many recipients is split into several commands with the same request_id.
     recipients = command.deliver.recipients
     return command.request_id + (recipients[0].account_id.encode() if recipients else b"")
 
 
 def repeats(command: object, first: object) -> bool:
-    """Whether a command asks for the same as one before it, under the same request_id."""
+    """Return whether `command` is a retry of `first`: the same request_id and the same request."""
     if not isinstance(command, command_pb2.Command) or not isinstance(first, command_pb2.Command):
         return False
     action = command.WhichOneof("action")

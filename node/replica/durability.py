@@ -1,8 +1,9 @@
-"""Write levels above a majority: who must have an entry on disk, and the calls that wait for it.
+"""Write acknowledgement levels: which replicas must store an entry, and the calls that wait.
 
-Pure bookkeeping. A leader knows up to which index each voter's log is on that voter's disk (its
-match index, Raft figure 2; acknowledgements leave a voter only after its flush), and a committed
-entry keeps its index: so the entry is on the disks of all whose index is at or above its own.
+This module only does bookkeeping. A leader knows the index up to which each voter's log is durable:
+it is the match index (Raft figure 2), because a voter acknowledges only after its flush. A
+committed entry keeps its index, so it is durable on every voter whose match index is at least that
+index.
 """
 
 from __future__ import annotations
@@ -13,25 +14,26 @@ from dataclasses import dataclass
 
 from mailraft.node.common.interfaces import ReplicaId
 
-# Calls of one replica that wait; past it callers get OVERLOADED.
+# The limit on waiting calls per replica. Further callers receive OVERLOADED.
 WAITS_MAX = 8_192
 
 
 @dataclass(frozen=True, slots=True)
 class Shortfall:
-    """What a level lacks: it needs so many replicas, and there are so many."""
+    """Describes an unmet write level: the numbers needed and available, and the missing zones."""
 
     needed: int
     there: int
     zones: tuple[str, ...] = ()
 
 
-# Given the voters that have an entry on disk, and all voters: what the level lacks; None: nothing.
+# A requirement takes the voters that have an entry on disk and all voters. It returns the
+# shortfall, or None if the write level is met.
 Need = Callable[[Collection[ReplicaId], Collection[ReplicaId]], Shortfall | None]
 
 
 def at_least(replicas: int) -> Need:
-    """So many voters, and never less than a majority."""
+    """Return a requirement for `replicas` voters, or for a majority if that is more."""
 
     def shortfall(there: Collection[ReplicaId], voters: Collection[ReplicaId]) -> Shortfall | None:
         needed = max(replicas, len(voters) // 2 + 1)
@@ -41,13 +43,13 @@ def at_least(replicas: int) -> Need:
 
 
 def everyone(there: Collection[ReplicaId], voters: Collection[ReplicaId]) -> Shortfall | None:
-    """All voters."""
+    """Return the shortfall of a write level that requires all voters, or None if it is met."""
     enough = bool(voters) and set(voters) <= set(there)
     return None if enough else Shortfall(len(voters), len(there))
 
 
 def each_zone(zone_of: Callable[[ReplicaId], str]) -> Need:
-    """One voter at least in every zone that has one."""
+    """Return a requirement for at least one voter in every zone that has a voter."""
 
     def shortfall(there: Collection[ReplicaId], voters: Collection[ReplicaId]) -> Shortfall | None:
         zones = {zone_of(each) for each in voters}
@@ -60,7 +62,7 @@ def each_zone(zone_of: Callable[[ReplicaId], str]) -> Need:
 
 
 def only(replica: ReplicaId) -> Need:
-    """This replica."""
+    """Return a requirement that is met once the given replica has the entry on disk."""
     return lambda there, _: None if replica in there else Shortfall(1, 0)
 
 
@@ -72,7 +74,7 @@ class _Wait:
 
 
 class DiskWaits:
-    """Calls that wait until an entry of their leader is on the disks that their level needs."""
+    """The calls that wait until an entry is durable on the replicas that their level requires."""
 
     def __init__(self) -> None:
         self._waits: list[_Wait] = []
@@ -81,23 +83,26 @@ class DiskWaits:
         return len(self._waits)
 
     def add(self, index: int, need: Need, done: asyncio.Future[bool]) -> None:
-        """`done` gets True once it is there, False when that cannot be known any more."""
+        """Register a wait for the entry at `index`.
+
+        `done` is set to True when the requirement is met, or to False if leadership is lost first.
+        """
         self._waits.append(_Wait(index, need, done))
 
     def advance(self, durable: Mapping[ReplicaId, int]) -> None:
-        """Up to where the log of each voter is on its disk."""
+        """Complete the waits that are satisfied, given the last durable index of each voter."""
         waits, self._waits = self._waits, []
         for wait in waits:
             there = [voter for voter, index in durable.items() if index >= wait.index]
             if wait.done.done():
-                continue  # its caller has gone
+                continue  # The caller has given up.
             if wait.need(there, durable) is None:
                 wait.done.set_result(True)
             else:
                 self._waits.append(wait)
 
     def lost(self) -> None:
-        """This replica lost the leadership: it does not hear any more what is on other disks."""
+        """Complete all waits with False, because a former leader cannot observe the other disks."""
         waits, self._waits = self._waits, []
         for wait in waits:
             if not wait.done.done():

@@ -1,7 +1,8 @@
-"""The queue of commands that wait for a place in the log. One entry takes many of them.
+"""The queue of commands that wait to be appended to the log, many per entry.
 
-An entry is applied in one go, and all calls of the node wait meanwhile. So entries are bounded by
-the messages that they touch, and small commands do not wait behind large ones of other accounts.
+An entry is applied without interruption, and all RPCs on the node wait in the meantime. The number
+of messages that one entry affects is therefore limited, and small commands do not queue behind
+large commands of other accounts.
 """
 
 from __future__ import annotations
@@ -17,31 +18,33 @@ from mailraft.node.common.timing import EntryTimes
 from mailraft.node.replica.commands import accounts_of, messages_of
 from mailraft.wire import errors
 
-# Proposals that wait for the next entry; past it callers get OVERLOADED.
+# The limits on commands that wait for an entry. Further callers receive OVERLOADED.
 QUEUE_COMMANDS_MAX = 8_192
 QUEUE_BYTES_MAX = 64 * 1024 * 1024
-# One entry: what arrives during one flush, up to this (docs/consensus.md, order of a turn).
+# One entry batches the commands that arrive during one flush, up to these limits (see
+# docs/consensus.md).
 ENTRY_COMMANDS_MAX = 256
 ENTRY_BYTES_MAX = 4 * 1024 * 1024
-ENTRY_MESSAGES_MAX = 256  # or one larger command
-# A command that touches more messages is a large one, and waits in a line of its own.
+ENTRY_MESSAGES_MAX = 256  # A single larger command gets an entry of its own.
+# A command that affects more messages than this is large, and waits in a separate queue.
 SMALL_MESSAGES_MAX = 16
-# No more large commands are proposed while those touch so many messages that are not applied yet:
-# whatever is proposed behind them waits for them.
+# No further large command is proposed while the unapplied ones affect this many messages, because
+# every later command has to wait for them.
 OPEN_MESSAGES_MAX = 512
-# While other accounts write too, one entry of large commands is open at a time, and it is smaller.
+# While other accounts are also writing, only one entry of large commands is in flight at a time,
+# and it is limited to this many messages.
 SHARED_MESSAGES_MAX = 128
-SHARED_S = 1.0  # others write, if one of them did so lately
-# A command that touches so many messages of one account is bulk work. While other accounts write
-# too, a pause follows it, so that most of their commands find no bulk entry ahead of them.
+SHARED_S = 1.0  # Other accounts count as writing for this long after their last write.
+# A command that affects this many messages of one account is bulk work. While other accounts are
+# writing, a pause follows it, so that most of their commands do not queue behind a bulk entry.
 BULK_MESSAGES_MIN = 100
-PAUSE_RATIO = 3.0  # to the time from its proposal until it was applied
+PAUSE_RATIO = 3.0  # The pause, as a multiple of the time from proposing the entry to applying it.
 PAUSE_MAX_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """A command's answer, and where in the log it stands."""
+    """The reply to a committed command, with the index and the stage times of its log entry."""
 
     reply: object
     index: int
@@ -50,33 +53,39 @@ class Committed:
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class Waiting:
-    """A command, who waits for its answer, and since when."""
+    """A proposed command, the callers that wait for its reply, and its arrival time."""
 
     proposal: Proposal
     since_s: float
     callers: list[asyncio.Future[Committed]] = field(default_factory=list)
-    on_own_disk: asyncio.Future[bool] | None = None  # whoever waits for no more than that
-    trace: str = ""  # a traceparent, where its call is traced
-    messages: int = 1  # that it touches at most
-    # Of a large one: how many small commands were put before it, and whose mail it changes.
+    # Set for a caller that waits only until the entry is on the leader's disk.
+    on_own_disk: asyncio.Future[bool] | None = None
+    trace: str = ""  # The W3C traceparent, if the call is traced.
+    messages: int = 1  # The maximum number of messages that the command affects.
+    # For a large command: the number of small commands enqueued before it, and the accounts that it
+    # modifies.
     behind: int = 0
     accounts: Set[str] = frozenset()
-    settled: bool = False  # what became of it is known
+    settled: bool = False  # Whether the command's outcome is known.
 
     def join(self) -> asyncio.Future[Committed]:
-        """One caller more: the first, or one that repeats the request."""
+        """Register a caller, either the original one or a retry, and return its future."""
         done: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
         self.callers.append(done)
         return done
 
     @property
     def given_up(self) -> bool:
-        """Nobody waits for it any more."""
+        """Whether every caller has stopped waiting for this command."""
         return all(done.done() for done in self.callers)
 
     @property
     def is_bulk(self) -> bool:
-        """Not a delivery to many: the commands of all its accounts would wait out its pause."""
+        """Whether this command affects many messages of a single account.
+
+        A delivery to many recipients is not bulk work, because the commands of all its accounts
+        would have to wait for the pause.
+        """
         return self.messages >= BULK_MESSAGES_MIN and len(self.accounts) <= 1
 
     def answer(self, committed: Committed) -> None:
@@ -94,7 +103,7 @@ class Waiting:
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """Commands that have a place in the log together, as one entry."""
+    """The commands that were appended to the log together as one entry."""
 
     term: int
     token: int
@@ -103,27 +112,33 @@ class Placed:
 
 
 class ProposalQueue:
-    """Bounded. First in, first out, but for small commands: they pass large ones, unless those are
-    of the same account.
+    """A bounded queue of commands that wait to be appended to the log.
+
+    The order is first in, first out, except that a small command overtakes large commands of other
+    accounts.
     """
 
     def __init__(self) -> None:
         self._small: deque[Waiting] = deque()
         self._large: deque[Waiting] = deque()
-        self._large_accounts: Counter[str] = Counter()  # and how many commands wait for each
-        self._open: deque[Waiting] = deque()  # large ones that were taken
-        self._put = self._taken = 0  # small ones, ever
+        # The number of commands in the large queue, by account.
+        self._large_accounts: Counter[str] = Counter()
+        # The large commands that are proposed but not yet settled.
+        self._open: deque[Waiting] = deque()
+        self._put = self._taken = 0  # The total numbers of small commands enqueued and dequeued.
         self._large_is_next = False
         self._bytes = 0
-        self._shared_s = -math.inf  # when a small command last met large ones of other accounts
-        self._bulk_s: float | None = None  # when the bulk entry that is open was taken
+        # The last time that a small command competed with large commands of other accounts.
+        self._shared_s = -math.inf
+        # The time at which the bulk entry in flight was dequeued.
+        self._bulk_s: float | None = None
         self._pause_ends_s = -math.inf
 
     def __len__(self) -> int:
         return len(self._small) + len(self._large)
 
     def put(self, waiting: Waiting) -> bool:
-        """False: there is no room."""
+        """Enqueue a command, or return False if the queue is full."""
         size_bytes, command = waiting.proposal.size_bytes, waiting.proposal.command
         if len(self) >= QUEUE_COMMANDS_MAX or self._bytes + size_bytes > QUEUE_BYTES_MAX:
             return False
@@ -144,7 +159,7 @@ class ProposalQueue:
         return True
 
     def take(self, now_s: float) -> list[Waiting]:
-        """As many as one entry takes: small and large ones in turn."""
+        """Dequeue the commands for one log entry, alternating between small and large ones."""
         self.close_settled(now_s)
         if (self._large_is_next or not self._small) and self._may_open(now_s):
             self._large_is_next = False
@@ -158,7 +173,7 @@ class ProposalQueue:
         return self._take(self._small, ENTRY_MESSAGES_MAX)
 
     def close_settled(self, now_s: float) -> None:
-        """Forget large commands that are answered. The pause behind bulk work begins here."""
+        """Drop the large commands that have completed, and start the pause after bulk work."""
         while self._open and self._open[0].settled:
             self._open.popleft()
         if not self._open and self._bulk_s is not None:
@@ -192,7 +207,7 @@ class ProposalQueue:
                 self._taken += 1
             else:
                 self._leave(waiting.accounts)
-            if waiting.given_up:  # never proposed, nothing to undo
+            if waiting.given_up:  # The command was never proposed, so there is nothing to undo.
                 waiting.settled = True
             else:
                 taken.append(waiting)

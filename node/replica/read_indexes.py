@@ -1,8 +1,8 @@
-"""Linearizable reads: they wait until a read index is applied; and how old a replica's data is.
+"""Tracks the reads that wait for a read index to be applied, and the age of a replica's data.
 
-An index that was asked for at a moment t holds everything committed before t (Raft thesis section
-6.4). So once it is applied, reads that came before t are linearizable, and until the next one the
-data is at most as old as the time since t. One clock is read, the node's own.
+A read index that was requested at time t covers everything committed before t (Raft thesis section
+6.4). Once it is applied, the reads that arrived before t are linearizable. Until the next one, the
+data is no older than the time elapsed since t. Only the node's own clock is used.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from mailraft.wire import errors
 
-# Questions that are open; reads that come meanwhile share the next.
+# The limit on outstanding ReadIndex requests. Reads that arrive beyond it share the next request.
 IN_FLIGHT_MAX = 2
 
 
@@ -23,17 +23,24 @@ class _Question:
 
 
 class ReadIndexes:
-    """Of one replica. Pure bookkeeping; `applied` is called with the index applied by then."""
+    """The ReadIndex requests of one replica and the reads that wait for them.
+
+    The class only does bookkeeping. The replica must call `on_applied` as its applied index
+    advances.
+    """
 
     def __init__(self) -> None:
-        self.current_s = float("-inf")  # everything committed before then is applied here
-        self._readers: list[asyncio.Future[None]] = []  # no index asked for yet
-        self._asked: dict[int, _Question] = {}  # by token, no index known yet
-        self._known: list[tuple[int, _Question]] = []  # not applied yet
+        # Everything committed before this time has been applied here.
+        self.current_s = float("-inf")
+        # The reads for which no index has been requested yet.
+        self._readers: list[asyncio.Future[None]] = []
+        self._asked: dict[int, _Question] = {}  # The requests without a result yet, by token.
+        # The requests whose index is known but not yet applied.
+        self._known: list[tuple[int, _Question]] = []
 
     @property
     def waiting(self) -> bool:
-        """Whether somebody waits for a question to be asked."""
+        """Whether any read is waiting for a ReadIndex request to be sent."""
         return bool(self._readers)
 
     @property
@@ -41,13 +48,16 @@ class ReadIndexes:
         return bool(self._readers or self._asked or self._known)
 
     def add(self) -> asyncio.Future[None]:
-        """Done once everything committed before now is applied here."""
+        """Return a future that completes once everything committed before now is applied here."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._readers.append(done)
         return done
 
     def ask(self, token: int, now_s: float) -> bool:
-        """Whether a question is to be asked, under this token, for all that wait."""
+        """Start a ReadIndex request under `token` for all waiting reads, if one should be sent.
+
+        Returns whether the caller must send the request.
+        """
         self._readers = [done for done in self._readers if not done.done()]
         if not self._readers or len(self._asked) >= IN_FLIGHT_MAX:
             return False
@@ -56,14 +66,14 @@ class ReadIndexes:
         return True
 
     def answered(self, token: int, index: int, applied_index: int) -> None:
-        """Once `index` is applied, the reads of a token may see the state."""
+        """Record the result of a ReadIndex request. Its reads proceed once `index` is applied."""
         question = self._asked.pop(token, None)
-        if question is not None:  # else it stopped in this very turn
+        if question is not None:  # Otherwise the replica stopped during this step.
             self._known.append((index, question))
         self.applied(applied_index)
 
     def refused(self, token: int, error: errors.MailraftError) -> None:
-        """The callers may ask again."""
+        """Fail the reads of a rejected ReadIndex request with `error`. Their callers may retry."""
         question = self._asked.pop(token, None)
         if question is not None:
             _fail(question.readers, error)
@@ -80,7 +90,7 @@ class ReadIndexes:
                     done.set_result(None)
 
     def stop(self, error: errors.MailraftError) -> None:
-        """Answer everybody who waits."""
+        """Fail all waiting reads with `error`."""
         questions = [*self._asked.values(), *(question for _, question in self._known)]
         for readers in (self._readers, *(question.readers for question in questions)):
             _fail(readers, error)

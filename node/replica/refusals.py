@@ -1,4 +1,4 @@
-"""The errors that a replica refuses calls with. Their details say which node to ask instead."""
+"""Builds the errors with which a replica rejects calls, including hints on where to retry."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from mailraft.wire import errors
 def not_leader(
     group: GroupId, replica: ReplicaId, leader: ReplicaId, term: int
 ) -> errors.MailraftError:
-    """This replica does not lead; `leader` does, if that is known."""
+    """Return the error for a call that needs the leader, naming `leader` if it is known."""
     if not leader or leader == replica:
-        return errors.NoLeaderError(f"shard {group} has no leader now")
+        return errors.NoLeaderError(f"shard {group} currently has no leader")
     return errors.NotLeaderError(
-        f"replica {replica} of shard {group} does not lead",
+        f"replica {replica} is not the leader of shard {group}",
         detail=error_pb2.NotLeader(
             shard=group, term=term, leader_replica_id=leader, leader_node_id=node_of(leader)
         ),
@@ -23,16 +23,16 @@ def not_leader(
 
 
 def no_quorum(group: GroupId, short: Shortfall | None = None) -> errors.MailraftError:
-    """A majority, or more that a level needs, is not in contact."""
+    """Return the error for a call that cannot reach a majority, or the replicas its level needs."""
     if short is None:
         detail = error_pb2.QuorumUnavailable(shard=group)
         return errors.QuorumUnavailableError(
-            f"shard {group} found no quorum to order the read", detail=detail
+            f"shard {group} could not reach a quorum to confirm the read", detail=detail
         )
-    missing = f", none in zone {', '.join(short.zones)}" if short.zones else ""
+    missing = f"; no replica is reachable in zone {', '.join(short.zones)}" if short.zones else ""
     return errors.QuorumUnavailableError(
-        f"shard {group} is in contact with {short.there} of {short.needed} that the level needs"
-        f"{missing}",
+        f"shard {group} can reach only {short.there} of the {short.needed} replicas or zones "
+        f"that the requested level needs{missing}",
         detail=error_pb2.QuorumUnavailable(
             shard=group, needed=short.needed, reachable=short.there, missing_zones=short.zones
         ),
@@ -40,7 +40,10 @@ def no_quorum(group: GroupId, short: Shortfall | None = None) -> errors.Mailraft
 
 
 def commit_unknown(group: GroupId, why: str) -> errors.MailraftError:
-    """It may be committed or not: a retry with the same request_id finds out."""
+    """Return the error for a write with an unknown outcome, which is safe to retry.
+
+    A retry with the same request_id reveals whether the write was committed.
+    """
     return errors.CommitUnknownError(
         f"shard {group}: {why}", detail=error_pb2.CommitUnknown(shard=group)
     )

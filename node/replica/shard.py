@@ -1,8 +1,9 @@
-"""One replica of one shard, between gRPC handlers and the runtime: propose() and read().
+"""One replica of one shard, which offers propose() and read() to the gRPC handlers.
 
-Generic over a StateMachine. Everything runs on the node's event loop: a handler awaits, the runtime
-takes what waits (`next_entry`), and later reports what became of it (`placed`, `applied`, ...). No
-lock is needed, and between two awaits a view does not change.
+The replica works with any StateMachine, and everything runs on the node's event loop. A handler
+awaits its result. The runtime collects the waiting commands (`next_entry`) and later reports their
+outcome (`on_appended`, `on_applied` and so on). No lock is needed, and a view does not change
+between two awaits.
 """
 
 from __future__ import annotations
@@ -40,26 +41,26 @@ from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire import errors, feature_levels, tracing
 from mailraft.wire.server import observed
 
-# A read waits so long for a quorum before it is refused because this replica lags: less than a
-# router waits for an answer, so that the router learns the reason.
+# A bounded-staleness read waits this long for a quorum before it is rejected as lagging. This is
+# shorter than a router's timeout, so that the router learns the reason.
 PROBE_S = 0.5
-# Reads that may be old have the replica ask a quorum how old they are, at most so often, without
-# waiting for it.
+# Reads that tolerate stale data make the replica request a read index in the background, at most
+# this often, to learn the age of its data.
 REFRESH_S = 1.0
-# Entries that have a place in the log and are not applied yet.
+# The limit on entries that are proposed but not yet applied.
 ENTRIES_IN_FLIGHT_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
 class ReadPoint:
-    """A view that holds what the level asked for; valid until the caller next awaits."""
+    """A view of a shard that satisfies a read's consistency level, valid until the next await."""
 
     view: View
     index: int
     age_ms: int
     consistency_met: common_pb2.Consistency.ValueType
     complete: bool = True
-    replicas: int = 0  # that were asked
+    replicas: int = 0  # The number of replicas that were queried.
 
 
 Listener = Callable[[tuple[Effect, ...]], None]
@@ -73,7 +74,7 @@ class Leadership:
 
 
 class Replica:
-    """A replica as handlers see it. The runtime calls the methods below the line."""
+    """One replica of a shard: handlers propose and read through it, and the runtime drives it."""
 
     def __init__(
         self,
@@ -91,14 +92,14 @@ class Replica:
         self.machine, self.view = machine, view
         self.applied_index = applied_index
         self.leadership = Leadership()
-        # Taken for each step of upkeep, so that mail waits behind one of them at most.
+        # Each maintenance step holds this lock, so that client commands wait for one step at most.
         self.upkeep = asyncio.Lock()
         self._wake, self._now, self._standing = wake, now, standing
         self._queue = ProposalQueue()
-        # By request, for as long as they are in the queue or in the two below.
+        # The pending commands by request key, for as long as they are queued, proposed or appended.
         self._requests: WeakValueDictionary[bytes, Waiting] = WeakValueDictionary()
-        self._proposed: dict[int, list[Waiting]] = {}  # by token, place in the log unknown yet
-        self._placed: dict[int, Placed] = {}  # by index
+        self._proposed: dict[int, list[Waiting]] = {}  # By token; the log index is not known yet.
+        self._placed: dict[int, Placed] = {}  # By log index.
         self._token = 0
         self._disks = DiskWaits()
         self._applies: set[asyncio.Future[None]] = set()
@@ -111,11 +112,15 @@ class Replica:
     async def propose(
         self, command: object, bodies: Iterable[bytes] = (), *, deadline_s: float
     ) -> Committed:
-        """Have a command committed and applied here; deadline_s is on the node's clock. One that
-        repeats a request that is still open waits for that, and is not proposed itself.
+        """Propose a command, and wait until it is committed and applied on this replica.
 
-        Raises NotLeaderError (nothing was written), OverloadedError (nothing was written),
-        CommitUnknownError (retry by request_id), ShuttingDownError.
+        `deadline_s` is on the node's monotonic clock. A retry of a request that is still pending
+        waits for the original and is not proposed again.
+
+        Raises:
+            NotLeaderError, OverloadedError: Nothing was written.
+            CommitUnknownError: The outcome is unknown; retry with the same request_id.
+            ShuttingDownError: The replica has stopped.
         """
         [outcome] = await self.propose_all(
             [Proposal(command, tuple(bodies))], deadline_s=deadline_s
@@ -127,9 +132,12 @@ class Replica:
     async def propose_all(
         self, proposals: Iterable[Proposal], *, deadline_s: float
     ) -> list[Committed | errors.MailraftError]:
-        """As propose() for each, in order and at once. Returns the errors that it would raise."""
+        """Propose several commands at once and in order, and return the outcome of each.
+
+        Each outcome is the result that `propose` would return, or the error that it would raise.
+        """
         since_s, answers = self._now(), [self._answer_to(each) for each in proposals]
-        # A timer of its own takes two thirds of the time of asyncio.wait_for.
+        # One explicit timer for the whole batch is cheaper than a timeout for each future.
         loop = asyncio.get_running_loop()
         timer = loop.call_later(max(0.0, deadline_s - since_s), self._expire, answers)
         outcomes: list[Committed | errors.MailraftError] = []
@@ -142,21 +150,24 @@ class Replica:
                     outcomes.append(error)
         finally:
             timer.cancel()
-            for answer in answers[len(outcomes) :]:  # the call was cancelled
+            for answer in answers[len(outcomes) :]:  # These remain only if the call was cancelled.
                 answer.cancel()
         if last is not None:
             timing.answered(self.group, since_s, last.times, now_s=self._now())
         return outcomes
 
     def check_contact(self, need: Need) -> None:
-        """Refuse a write on arrival whose level cannot be met now: nothing is written.
+        """Reject a write before proposing it if too few replicas are reachable for its level.
 
-        Raises NotLeaderError, NoLeaderError, QuorumUnavailableError, OverloadedError.
+        Raises NotLeaderError, NoLeaderError, QuorumUnavailableError or OverloadedError. In each
+        case nothing is written.
         """
         if not self.leadership.leading:
             raise self.not_leader()
         if len(self._disks) >= WAITS_MAX:
-            raise errors.OverloadedError(f"shard {self.group}: {WAITS_MAX} calls wait for replicas")
+            raise errors.OverloadedError(
+                f"shard {self.group}: {WAITS_MAX} calls are already waiting for replication"
+            )
         short = need(self._standing.in_contact(), self._standing.durable())
         if short is not None:
             raise refusals.no_quorum(self.group, short)
@@ -164,9 +175,10 @@ class Replica:
     async def wait_on_disks(
         self, index: int, need: Need, *, deadline_s: float
     ) -> common_pb2.LevelMet.ValueType:
-        """Whether a committed entry is on the disks that a level needs, waiting until it is.
+        """Wait until a committed entry is durable on the replicas that a write level requires.
 
-        NO at the deadline; UNKNOWN when this replica leads no more.
+        Returns LEVEL_MET_YES on success, LEVEL_MET_NO at the deadline, and LEVEL_MET_UNKNOWN if
+        this replica is no longer the leader.
         """
         if not self.leadership.leading:
             return common_pb2.LEVEL_MET_UNKNOWN
@@ -181,20 +193,23 @@ class Replica:
         return common_pb2.LEVEL_MET_YES if known else common_pb2.LEVEL_MET_UNKNOWN
 
     def disks_with(self, index: int) -> int:
-        """On the leader: how many voters have an entry on disk; 0 elsewhere."""
+        """Return how many voters have the entry at `index` on disk, or 0 if this is not the
+        leader.
+        """
         return sum(durable >= index for durable in self._standing.durable().values())
 
     async def accept(
         self, command: object, bodies: Iterable[bytes] = (), *, deadline_s: float
     ) -> None:
-        """Have a command put into the log and on this disk. It may still be lost, or refused.
+        """Propose a command, and wait only until it is durable in the leader's own log.
 
-        Raises what propose() raises.
+        The command may still be lost, or be rejected when it is applied. Raises the same errors as
+        `propose`.
         """
         waiting = self._enqueue(Proposal(command, tuple(bodies)))
         done, on_own_disk = waiting.callers[0], asyncio.get_running_loop().create_future()
         waiting.on_own_disk = on_own_disk
-        done.add_done_callback(_ignore)  # nobody waits for what becomes of it later
+        done.add_done_callback(_ignore)  # No caller waits for the final outcome.
         either = (done, on_own_disk)
         timeout_s = max(0.0, deadline_s - self._now())
         with observed.waiting(timing.FLUSH, self._now):
@@ -203,9 +218,13 @@ class Replica:
             done.result()
         elif not on_own_disk.done():
             done.cancel()
-            raise self._commit_unknown("it was not on disk in time")
+            raise self._commit_unknown(
+                "the write was not durable before the deadline; its outcome is unknown"
+            )
         elif not on_own_disk.result():
-            raise self._commit_unknown("leadership was lost before it was on disk")
+            raise self._commit_unknown(
+                "leadership was lost before the write was durable; its outcome is unknown"
+            )
 
     async def read(
         self,
@@ -214,15 +233,19 @@ class Replica:
         deadline_s: float,
         max_age_ms: int = 0,
     ) -> ReadPoint:
-        """A view that keeps the promise of a level (docs/guarantees.md).
+        """Return a view of the shard that satisfies a read consistency level (docs/guarantees.md).
 
-        LINEARIZABLE asks a quorum for an index, on a follower through its leader, and waits until
-        that is applied here; reads that wait share the question. BOUNDED does the same when it is
-        not certain that what is applied here is at most max_age_ms old. Others read what is applied
-        here; for SESSION the caller checks min_state and waits with `wait_applied`.
+        LINEARIZABLE obtains a read index from a quorum, through the leader if this is a follower,
+        and waits until that index is applied. Concurrent reads share one request. BOUNDED does the
+        same unless the local data is known to be at most `max_age_ms` old. The other levels read
+        the locally applied state. For SESSION, the caller checks min_state and waits with
+        `wait_applied`.
 
-        Raises NotLeaderError and NoLeaderError (leadership changed, or nobody leads),
-        QuorumUnavailableError (not in time), ReplicaLaggingError (BOUNDED), ShuttingDownError.
+        Raises:
+            NotLeaderError, NoLeaderError: Leadership changed, or there is no leader.
+            QuorumUnavailableError: No quorum responded before the deadline.
+            ReplicaLaggingError: A BOUNDED read could not confirm the age of the data.
+            ShuttingDownError: The replica has stopped.
         """
         self._check_running()
         began_s = self._now()
@@ -233,17 +256,21 @@ class Replica:
             try:
                 await self._pass_index(min(deadline_s, began_s + PROBE_S))
             except (errors.NotLeaderError, errors.NoLeaderError, errors.QuorumUnavailableError):
-                raise self.lagging(f"this may be older than {max_age_ms} ms") from None
+                raise self.lagging(f"its data may be older than {max_age_ms} ms") from None
         age_ms = self.age_ms(began_s)
         if age_ms > (min(REFRESH_S * 1000, max_age_ms / 2) if bounded else REFRESH_S * 1000):
             self._refresh()
         return ReadPoint(self.view, self.applied_index, age_ms, consistency)
 
     async def wait_applied(self, *, deadline_s: float) -> bool:
-        """Wait until another entry is applied here; False when the deadline passed first."""
+        """Wait until this replica applies another entry.
+
+        Return False if the deadline passes first.
+        """
         self._check_running()
         if not self.leadership.leading:
-            self._refresh()  # a leader sends its commit index at once to a follower that asks
+            # A leader sends its commit index immediately to a follower that requests a read index.
+            self._refresh()
         done = asyncio.get_running_loop().create_future()
         self._applies.add(done)
         try:
@@ -256,56 +283,61 @@ class Replica:
         return True
 
     def listen(self, listener: Listener) -> Callable[[], None]:
-        """Call the listener with the effects of each applied entry, on leader and follower alike,
-        once they can be read here: at least with those on records of accounts. What is returned
-        ends it. It must be quick and not raise.
+        """Register a listener for the effects of each applied entry, and return its unsubscriber.
+
+        The listener is called on leaders and followers alike, once the effects are readable. It
+        receives at least the effects on account records. It must be fast and must not raise.
         """
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
 
     @property
     def stopped(self) -> bool:
-        """Whether nothing is answered or applied here any more."""
+        """Whether this replica has stopped serving calls and applying entries."""
         return self._stopped is not None
 
     @property
     def has_waiting(self) -> bool:
-        """Whether reads or commands wait for a turn."""
+        """Whether any read or command is waiting to be passed to the next Raft step."""
         return bool(self._queue) or self._indexes.waiting
 
     @property
     def has_open(self) -> bool:
-        """Whether a call waits for what becomes of it."""
+        """Whether any read or command on this replica is still waiting for its outcome."""
         return self.has_waiting or any((self._proposed, self._placed, self._indexes.open))
 
     @property
     def commands_waiting(self) -> int:
-        """Commands that have no entry yet."""
+        """The number of queued commands that have not been assigned to a log entry yet."""
         return len(self._queue)
 
     @property
     def entries_open(self) -> int:
-        """Entries proposed here whose fate is not known yet."""
+        """The number of log entries proposed by this replica whose outcome is not known yet."""
         return len(self._proposed) + len(self._placed)
 
     def age_ms(self, at_s: float | None = None) -> int:
-        """How old, at most, this replica's data was then, or is now (docs/guarantees.md)."""
+        """Return an upper bound on the age of this replica's data at `at_s`, by default now.
+
+        docs/guarantees.md defines the age.
+        """
         return _ms((self._now() if at_s is None else at_s) - self._indexes.current_s)
 
     def has_caught_up(self) -> bool:
-        """Whether it has held, at any time since it was opened, all that was committed by then. If
-        it is not known to, it finds out, for who asks again.
+        """Return whether this replica has been fully up to date at any time since it was opened.
+
+        If that is not known yet, a read index is requested so that a later call can return True.
         """
         if self._indexes.current_s == -math.inf:
             self._refresh()
         return self._indexes.current_s > -math.inf
 
     def heard_age_ms(self) -> int:
-        """How long ago the leader was heard; 0 on the leader itself."""
+        """Return the time since the last contact with the leader, or 0 if this is the leader."""
         return 0 if self.leadership.leading else _ms(self._now() - self._standing.leader_heard_s())
 
     def lagging(self, why: str, fresher: ReplicaId = 0) -> errors.MailraftError:
-        """What a read is refused with that another replica may be able to serve."""
+        """Return the error for a read that this replica is too stale for, but another may serve."""
         return errors.ReplicaLaggingError(
             f"replica {self.replica} of shard {self.group}: {why}",
             detail=error_pb2.ReplicaLagging(
@@ -318,11 +350,11 @@ class Replica:
         )
 
     def not_leader(self) -> errors.MailraftError:
-        """What a call is refused with that needs the leader, and this replica does not lead."""
+        """Return the error for a call that needs the leader when this replica is not the leader."""
         leader, term = self.leadership.leader, self.leadership.term
         return refusals.not_leader(self.group, self.replica, leader, term)
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- internals -------------------------------------------------------------------------------
 
     def _check_running(self) -> None:
         if self._stopped is not None:
@@ -334,7 +366,7 @@ class Replica:
             raise self.not_leader()
         feature_levels.check(proposal.command, self._standing.feature_level())
         waiting = Waiting(proposal, self._now(), trace=tracing.recorded())
-        waiting.join()  # before the runtime hears of it
+        waiting.join()  # Register the caller before the runtime can see the command.
         if not self._queue.put(waiting):
             raise errors.OverloadedError(
                 f"shard {self.group} has {len(self._queue)} commands waiting"
@@ -345,7 +377,7 @@ class Replica:
         return waiting
 
     def _repeated(self, command: object) -> Waiting | None:
-        """The same request, if it is still open: a caller that lost patience asks again."""
+        """Return the pending command that `command` retries, or None if there is none."""
         first = self._requests.get(request_of(command)) if self.leadership.leading else None
         if first is None or first.settled or not repeats(command, first.proposal.command):
             return None
@@ -364,8 +396,12 @@ class Replica:
 
     def _expire(self, answers: Iterable[asyncio.Future[Committed]]) -> None:
         for answer in answers:
-            if not answer.done():  # it may commit yet
-                answer.set_exception(self._commit_unknown("it did not commit in time"))
+            if not answer.done():  # The command may still be committed later.
+                answer.set_exception(
+                    self._commit_unknown(
+                        "the write did not commit before the deadline; its outcome is unknown"
+                    )
+                )
 
     def _commit_unknown(self, why: str) -> errors.MailraftError:
         return refusals.commit_unknown(self.group, why)
@@ -376,7 +412,7 @@ class Replica:
         self._standing.watch_disks()
 
     def _refresh(self) -> None:
-        """Find out how old the data is, for later reads; nobody waits for it."""
+        """Request a read index in the background, so that later reads know the age of the data."""
         if self.leadership.leader and not self._indexes.open:
             self._indexes.add().add_done_callback(_ignore)
             self._wake()
@@ -396,22 +432,27 @@ class Replica:
     # ---- for the runtime -------------------------------------------------------------------------
 
     def next_read(self) -> int | None:
-        """A token to ask a read index under, for all reads that wait; None when none does."""
+        """Return the token of a new ReadIndex request for all waiting reads, or None if none is
+        due.
+        """
         if not self._indexes.ask(self._token + 1, self._now()):
             return None
         self._token += 1
         return self._token
 
     def read_ready(self, token: int, index: int) -> None:
-        """As ReadIndexes.answered."""
+        """Record the result of a ReadIndex request. Its reads proceed once `index` is applied."""
         self._indexes.answered(token, index, self.applied_index)
 
     def read_refused(self, token: int) -> None:
-        """Leadership changed, or nobody leads: the callers may ask again."""
+        """Fail the reads of a ReadIndex request because the leader changed or is unknown."""
         self._indexes.refused(token, self.not_leader())
 
     def next_entry(self) -> Propose | None:
-        """What waits, as one entry (bounded); None when nothing does, or too much is open."""
+        """Batch waiting commands into the proposal for one log entry.
+
+        Returns None if no command is waiting, or if too many entries are in flight.
+        """
         if not self._queue or self.entries_open >= ENTRIES_IN_FLIGHT_MAX:
             return None
         taken = self._queue.take(self._now())
@@ -423,28 +464,32 @@ class Replica:
         return Propose(self.group, self._token, EntryKind.COMMAND, payload, bodies)
 
     def traces(self, token: int) -> tuple[str, ...]:
-        """Of the traced calls that wait for a proposal."""
+        """Return the traceparents of the traced calls that wait for the proposal `token`."""
         return tuple(waiting.trace for waiting in self._proposed[token] if waiting.trace)
 
     def begin_change(self) -> tuple[int, asyncio.Future[Committed]]:
-        """A token for a change of the members, and what is done once it is committed."""
+        """Return a token for a configuration change, and a future that completes on its commit."""
         self._check_running()
         self._token += 1
-        # since_s: a change of the members proves nothing of how current reads are.
+        # since_s is minus infinity because a configuration change proves nothing about read
+        # freshness.
         waiting = Waiting(Proposal(None), since_s=-math.inf)
         self._proposed[self._token] = [waiting]
         return self._token, waiting.join()
 
     def change_refused(self, token: int, reason: str) -> None:
-        """A change of the members was appended nowhere."""
+        """Fail a configuration change that was not appended to the log."""
         self._fail_proposed(token, errors.JobConflictError(f"shard {self.group}: {reason}"))
 
     def placed(self, token: int, index: int, term: int) -> EntryTimes:
-        """A proposal has a place in the log; what is answered wants to know when it is on disk."""
+        """Record that a proposal was appended at `index`, and return the object for its stage
+        times.
+        """
         times = EntryTimes()
-        waiters = self._proposed.pop(token, [])  # none: it stopped in this very turn
+        # There are none if the replica stopped during this step.
+        waiters = self._proposed.pop(token, [])
         for waiting in self._placed[index].waiters if index in self._placed else ():
-            waiting.fail(self.not_leader())  # of an earlier term: its entry was overwritten
+            waiting.fail(self.not_leader())  # This entry of an earlier term was overwritten.
         self._placed[index] = Placed(term, token, waiters, times)
         for waiting in waiters:
             if waiting.on_own_disk is not None:
@@ -452,16 +497,18 @@ class Replica:
         return times
 
     def on_durable(self, durable: Mapping[ReplicaId, int]) -> bool:
-        """Up to where each voter's log is on its disk; whether anybody waits for more."""
+        """Complete the waits that the voters' durable indexes satisfy; return whether any
+        remain.
+        """
         self._disks.advance(durable)
         return bool(self._disks)
 
     def rejected(self, token: int) -> None:
-        """A proposal was appended nowhere."""
+        """Fail the commands of a proposal that was not appended to the log."""
         self._fail_proposed(token, self.not_leader())
 
     def discarded(self, token: int) -> None:
-        """Another entry was committed in a proposal's place: its callers may safely ask again."""
+        """Fail the commands of a proposal whose index another entry has taken. Retrying is safe."""
         for index, placed in list(self._placed.items()):
             if placed.token == token:
                 del self._placed[index]
@@ -469,7 +516,7 @@ class Replica:
                     waiting.fail(self.not_leader())
 
     def lead(self, leadership: Leadership) -> None:
-        """Leadership changed. What was not proposed yet goes back to its callers."""
+        """Record a leadership change, and fail the queued commands if this is not the leader."""
         if not leadership.leading or leadership.term != self.leadership.term:
             self._disks.lost()
         self.leadership = leadership
@@ -477,7 +524,7 @@ class Replica:
             self._queue.fail_all(self.not_leader())
 
     def committed(self, entries: Iterable[Entry]) -> None:
-        """Entries are about to be applied."""
+        """Record the commit time of entries that are about to be applied."""
         now_s = self._now()
         for entry in entries:
             placed = self._placed.get(entry.index)
@@ -485,24 +532,27 @@ class Replica:
                 placed.times.committed_s = now_s
 
     def applied(self, entry: Entry, done: Applied) -> None:
-        """The effects of an entry are written: answer those who wait for it."""
+        """Notify callers, readers and listeners after an entry's effects have been written."""
         self.applied_index = entry.index
         placed = self._placed.pop(entry.index, None)
         if placed is not None:
             waiters, placed.times.applied_s = placed.waiters, self._now()
             if placed.term == entry.term:
-                # When it was appended this log held all that was committed: a leader of a higher
-                # term would have needed a voter of those that took it in this term afterwards.
+                # When the entry was appended, this log contained everything committed so far. A
+                # leader of a higher term would have needed the vote of a replica that later
+                # accepted the entry in this term.
                 self._indexes.current_s = max(self._indexes.current_s, waiters[0].since_s)
-                replies = done.replies or (None,) * len(waiters)  # none: the members changed
+                # A configuration change has no replies.
+                replies = done.replies or (None,) * len(waiters)
                 for waiting, reply in zip(waiters, replies, strict=True):
                     waiting.answer(Committed(reply, entry.index, placed.times))
             else:
                 for waiting in waiters:
                     waiting.fail(self.not_leader())
             self._queue.close_settled(placed.times.applied_s)
-        # Terms never fall along a log: what an earlier term placed further on can never commit. Its
-        # callers must not wait until other writes happen to reach that index.
+        # Terms never decrease along a log, so an entry of an earlier term at a higher index can
+        # never commit. Fail its callers now, instead of when other writes happen to reach that
+        # index.
         for stale in [each for each in self._placed.values() if each.term < entry.term]:
             self.discarded(stale.token)
         self._tell_applied()
@@ -512,17 +562,24 @@ class Replica:
                 listener(effects)
 
     def restored(self, view: LiveView, index: int) -> None:
-        """A snapshot took the place of state and log: what became of open proposals up to it is not
-        known here.
+        """Switch to the state of an installed snapshot.
+
+        Pending proposals up to `index` fail with CommitUnknownError, because the snapshot does not
+        reveal their outcome.
         """
         self.view, self.applied_index = view, index
         for placed in [placed for placed in self._placed if placed <= index]:
             for waiting in self._placed.pop(placed).waiters:
-                waiting.fail(self._commit_unknown("a snapshot was installed meanwhile"))
+                waiting.fail(
+                    self._commit_unknown(
+                        "a snapshot was installed while the write was pending; its outcome is "
+                        "unknown"
+                    )
+                )
         self._tell_applied()
 
     def stop(self, reason: str) -> None:
-        """Answer everybody who waits; nothing more is taken."""
+        """Stop the replica: fail all waiting calls, and reject new ones."""
         self._stopped = reason
         self._disks.lost()
         self._queue.fail_all(errors.ShuttingDownError(reason))
@@ -539,7 +596,7 @@ class Replica:
             waiting.fail(error)
 
     def _tell_applied(self) -> None:
-        """Reads may go on that waited for what is applied."""
+        """Wake the reads that were waiting for the applied index to advance."""
         self._indexes.applied(self.applied_index)
         for waiter in self._applies:
             if not waiter.done():
@@ -547,11 +604,11 @@ class Replica:
 
 
 def _ms(age_s: float) -> int:
-    """Rounded up: an age is at most so much."""
+    """Convert an age from seconds to milliseconds, rounding up so that it stays an upper bound."""
     return math.ceil(min(max(age_s, 0.0), 2**31) * 1000)
 
 
 def _ignore(done: asyncio.Future[Any]) -> None:
-    """Take the error of a future that nobody waits for, which asyncio would log."""
+    """Retrieve the exception of a future that nobody awaits, so that asyncio does not log it."""
     if not done.cancelled():
         done.exception()

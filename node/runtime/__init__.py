@@ -1,1 +1,1 @@
-"""The loop that carries out what consensus decides: disk, streams, snapshots, timers."""
+"""The runtime, which performs the I/O that consensus requests and applies committed entries."""

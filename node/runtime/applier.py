@@ -1,7 +1,7 @@
-"""Applies what is committed, in slices: consensus has its turns in between, and calls too.
+"""Applies committed entries in time slices, so that Raft steps and RPCs can run in between.
 
-Each entry is one write, with its effects and the new applied index: a crash, a snapshot or a read
-in between finds all of it or nothing.
+Each entry is one atomic write of its effects and the new applied index. A crash, a snapshot or a
+read therefore sees either all of an entry or none of it.
 """
 
 from __future__ import annotations
@@ -35,19 +35,21 @@ from mailraft.node.runtime.entry_traces import EntryTraces
 
 log = logging.getLogger(__name__)
 
-# An entry that touches more messages is one large command, and is computed on a thread.
+# An entry that affects more messages is a single large command, and is computed on a worker thread.
 INLINE_MESSAGES_MAX = ENTRY_MESSAGES_MAX
-# How soon that thread lets the loop go on, which has many short things to do; and else.
+# The GIL switch interval while the worker thread runs, and at other times. It is shortened because
+# the event loop has many short tasks.
 SWITCH_S, USUAL_SWITCH_S = 0.0005, sys.getswitchinterval()
 
 _Computed = asyncio.Future[Applied]
 
 
 class Applier:
-    """Of all replicas of a node.
+    """Applies the committed entries of all replicas on a node.
 
-    wake: there is more to apply. finished: all that was added of a replica is applied.
-    broken: this group's replica could not apply an entry, and has stopped.
+    `wake` is called when there is more to apply. `finished` is called when all entries added for a
+    replica are applied. `broken` is called when a group's replica has failed to apply an entry and
+    is being stopped.
     """
 
     def __init__(
@@ -61,18 +63,20 @@ class Applier:
     ) -> None:
         self._store, self._traces, self._now = store, traces, now
         self._wake, self._finished, self._broken = wake, finished, broken
-        # What waits, and what its first entry does if the thread has found out, by replica: the one
-        # whose turn it is comes first.
+        # For each replica, in round-robin order: its waiting entries, and the result for the first
+        # entry if the worker thread has computed it.
         self._waiting: dict[Replica, tuple[deque[Entry], _Computed | None]] = {}
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="apply")
 
     def add(self, replica: Replica, entries: Sequence[Entry]) -> None:
-        """The next entries of a replica, once those before them are applied."""
+        """Queue a replica's next committed entries. Its earlier entries must already be applied."""
         replica.committed(entries)
         self._waiting[replica] = deque(entries), None
 
     async def run(self, until_s: float) -> None:
-        """Apply an entry of each replica in turn, until nothing waits or the time is over."""
+        """Apply entries round-robin across the replicas, until none is left or `until_s` is
+        reached.
+        """
         while self._waiting and self._now() < until_s:
             replica = next(iter(self._waiting))
             entries, computed = self._waiting.pop(replica)
@@ -90,12 +94,13 @@ class Applier:
             self._wake()
 
     def close(self) -> None:
-        """Once nothing runs any more, and before the store is closed."""
+        """Stop the worker thread. Call this after the last `run` and before closing the store."""
         self._thread.shutdown(wait=True)
 
     def _compute(self, replica: Replica, entries: deque[Entry]) -> None:
-        """Have the thread find out what the first of these entries does: it only reads. Until then
-        nothing else of this replica is applied.
+        """Compute the effects of a replica's first waiting entry on the worker thread.
+
+        The thread only reads. No other entry of this replica is applied until it has finished.
         """
 
         def computed(done: _Computed) -> None:
@@ -110,9 +115,7 @@ class Applier:
     def _apply(
         self, replica: Replica, entries: deque[Entry], compute: Callable[[], Applied]
     ) -> None:
-        """Carry out the first of these entries. A replica that cannot stops itself, and not its
-        neighbours.
-        """
+        """Apply a replica's first waiting entry. A failure stops this replica, but no other."""
         entry, group, began_s = entries.popleft(), replica.group, self._now()
         try:
             done = compute()
@@ -128,7 +131,7 @@ class Applier:
         if self._traces:
             self._traces.applied(group, entry.index, began_s, self._now())
         if entries:
-            self._waiting[replica] = entries, None  # behind those of the others
+            self._waiting[replica] = entries, None  # Requeue the replica after all others.
         else:
             self._finished(replica)
 
@@ -142,8 +145,10 @@ def _on_thread(machine: StateMachine, view: View, entry: Entry) -> Applied:
 
 
 class _ThreadView:
-    """Implements View for the thread: shares no memory with the loop's, whose generation it keeps
-    on disk. For one entry, during which no row changes: each is read once.
+    """Implements View for the worker thread, without sharing the cache of the event loop's view.
+
+    It holds that view, which keeps the generation on disk. An instance serves a single entry,
+    during which no row changes, so each row is read only once.
     """
 
     def __init__(self, view: View) -> None:
@@ -165,7 +170,9 @@ class _ThreadView:
 
 
 def _is_void(replica: Replica, entries: deque[Entry]) -> bool:
-    """Whether the replica was removed, or has all of these from a snapshot."""
+    """Return whether entries need not be applied: the replica stopped, or a snapshot covers
+    them.
+    """
     return replica.stopped or entries[0].index <= replica.applied_index
 
 
@@ -175,4 +182,4 @@ def _is_large(group: GroupId, entry: Entry) -> bool:
     try:
         return messages_in(entry.payload) > INLINE_MESSAGES_MAX
     except DecodeError:
-        return False  # applying it says what is wrong, and stops this replica alone
+        return False  # Applying the entry reports the error, and stops only this replica.

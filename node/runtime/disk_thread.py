@@ -1,4 +1,7 @@
-"""The thread that flushes. An executor would do, but costs locks and two futures for each call."""
+"""The dedicated thread that flushes the store.
+
+An executor would also work, but it would cost locks and two futures per call.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from queue import SimpleQueue
 
 
 class DiskThread:
-    """Calls `sync` once for each flush(), in order. Each caller waits for its own."""
+    """Runs `sync` on a dedicated thread, once for each call of `flush` and in order."""
 
     def __init__(self, sync: Callable[[], int]) -> None:
         self._asked: SimpleQueue[asyncio.Future[int] | None] = SimpleQueue()
@@ -19,15 +22,15 @@ class DiskThread:
         self._thread.start()
 
     def flush(self) -> asyncio.Future[int]:
-        """The result of a sync that begins after this call, or what it raised."""
+        """Return a future for the result or the exception of a sync that starts after this call."""
         if self._closed:
-            raise RuntimeError("the disk thread has ended")
+            raise RuntimeError("the disk thread has stopped")
         done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._asked.put(done)
         return done
 
     def close(self) -> None:
-        """Waits for the flushes that were asked for."""
+        """Finish the flushes that were already requested, and stop the thread."""
         self._closed = True
         self._asked.put(None)
         self._thread.join()
@@ -39,7 +42,7 @@ class DiskThread:
                 outcome = sync()
             except BaseException as error:  # noqa: BLE001 - raised to the caller
                 outcome = error
-            with suppress(RuntimeError):  # the loop is closed, so nobody waits
+            with suppress(RuntimeError):  # The event loop is closed, so no caller is waiting.
                 done.get_loop().call_soon_threadsafe(_answer, done, outcome)
 
 

@@ -1,8 +1,8 @@
-"""Traces of log entries on their way to the followers and through their disks.
+"""Traces log entries as they are replicated to followers and written to their disks.
 
-A leader names the traced commands of an entry in the frame that carries it; a follower makes a span
-of what it did with it. Nothing is looked at while nothing is traced, and consensus knows nothing of
-it: a trace that gets lost is lost.
+A leader lists the traced commands of an entry in the frame that carries the entry, and a follower
+records spans for its work on that entry. No frame is inspected while nothing is traced. Consensus
+is unaware of tracing, so a lost trace is not resent.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from mailraft.node.common.interfaces import GroupId
 from mailraft.node.consensus.messages import Appended, Outcome
 from mailraft.wire import tracing
 
-# Entries that are followed at a time, as leader and as follower; past it the oldest are let go.
+# The limit on entries traced at a time, as leader and as follower. Beyond it the oldest are
+# dropped.
 ENTRIES_MAX = 1_024
-# Of one entry, which may hold commands of 256 callers; and in one frame.
+# The limits on traces per entry, which may hold the commands of 256 callers, and per frame.
 TRACES_PER_ENTRY_MAX = 8
 TRACES_PER_FRAME_MAX = 512
 
@@ -36,15 +37,15 @@ class _Followed:
 
 
 class EntryTraces:
-    """Of one node. All times are on the node's clock."""
+    """The traced log entries of one node. All times are on the node's monotonic clock."""
 
     def __init__(self, node: int) -> None:
         self._node = node
-        self._proposed: dict[_Key, tuple[str, ...]] = {}  # by token
-        self._placed: dict[_Key, tuple[str, ...]] = {}  # by index
+        self._proposed: dict[_Key, tuple[str, ...]] = {}  # By group and proposal token.
+        self._placed: dict[_Key, tuple[str, ...]] = {}  # By group and log index.
         self._followed: dict[_Key, list[_Followed]] = {}
 
-    # ---- a leader's -----------------------------------------------------------------------------
+    # ---- on the leader ---------------------------------------------------------------------------
 
     def proposed(self, group: GroupId, token: int, traces: tuple[str, ...]) -> None:
         _put(self._proposed, (group, token), traces[:TRACES_PER_ENTRY_MAX])
@@ -52,7 +53,9 @@ class EntryTraces:
     def attach(
         self, outcomes: Iterable[Outcome], messages: Iterable[tuple[int, raft_pb2.ExchangeRequest]]
     ) -> None:
-        """Name the traced entries in the frames that carry them."""
+        """Add the traceparents of traced entries to the outgoing frames that carry those
+        entries.
+        """
         if self._proposed:
             for outcome in outcomes:
                 traces = self._proposed.pop((outcome.group, outcome.token), None)
@@ -66,20 +69,21 @@ class EntryTraces:
                     for trace in self._placed.get((envelope.group, entry.index), ()):
                         frame.traces.add(group=envelope.group, index=entry.index, traceparent=trace)
 
-    # ---- a follower's ---------------------------------------------------------------------------
+    # ---- on a follower ---------------------------------------------------------------------------
 
     def received(self, frame: raft_pb2.ExchangeRequest, now_s: float) -> None:
         if not tracing.enabled():
             return
         for trace in frame.traces[:TRACES_PER_FRAME_MAX]:
             followed = self._followed.get((trace.group, trace.index), [])
-            known = any(each.parent == trace.traceparent for each in followed)  # sent again
+            # The leader may have resent the entry.
+            known = any(each.parent == trace.traceparent for each in followed)
             if not known and len(followed) < TRACES_PER_ENTRY_MAX:
                 followed.append(_Followed(trace.traceparent, now_s))
                 _put(self._followed, (trace.group, trace.index), followed)
 
     def written(self, sequence: int, now_s: float) -> None:
-        """What was received before this turn is written with it, if it was not a repetition."""
+        """Assign this step's write sequence to the traced entries that were received before it."""
         for each in self._all_followed():
             if not each.sequence:
                 each.sequence, each.written_s = sequence, now_s
@@ -92,13 +96,13 @@ class EntryTraces:
                 self._past(appended, "follower flush", each.written_s, now_s)
 
     def applied(self, group: GroupId, index: int, began_s: float, now_s: float) -> None:
-        """Of a leader or a follower: nothing more comes of this entry."""
+        """Record the follower's apply span for an entry, and stop tracing it on any replica."""
         self._placed.pop((group, index), None)
         for each in self._followed.pop((group, index), ()):
             self._past(each.parent, "follower apply", began_s, now_s)
 
     def __bool__(self) -> bool:
-        """Whether anything is traced now."""
+        """Return whether any entry is currently being traced."""
         return bool(self._proposed or self._placed or self._followed)
 
     def _past(self, parent: str, name: str, began_s: float, now_s: float) -> str:

@@ -1,8 +1,9 @@
-"""Opens, creates and removes the replicas of this node, as the cluster map says.
+"""Opens, creates and removes this node's replicas according to the cluster map.
 
-A replica that is placed here gets an empty log, and its leader sends it the rest. One that the map
-places here no more is removed with all its rows. The map names members only after the group itself
-has committed them, so nobody is removed that still counts.
+A replica that is newly placed here starts with an empty log and receives its data from its leader.
+A replica that the map no longer places here is removed with all its rows. The map lists members
+only after the group itself has committed them, so a replica that still counts towards a quorum is
+never removed.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ from mailraft.node.runtime.loop import Runtime, now_s
 
 log = logging.getLogger(__name__)
 
-APPLY_BYTES = 4 * 1024 * 1024  # of entries that are read at a time
+APPLY_BYTES = 4 * 1024 * 1024  # The limit on the entries that are read at a time.
 
 
 class Hosting:
-    """Opens and removes the replicas of a runtime.
+    """Opens, creates and removes the replicas of a runtime.
 
-    meta: the state machine of the meta group; without one that group is not hosted here.
+    `meta` is the state machine of the meta group. Without it, this node does not host that group.
     """
 
     def __init__(
@@ -51,16 +52,18 @@ class Hosting:
         *,
         rebuilds: bool = False,
     ) -> None:
-        """rebuilds: the store is new in place of one that was damaged."""
+        """Create the object. Set `rebuilds` if the store is new and replaces a damaged one."""
         self._view, self._runtime, self._meta, self._rebuilds = view, runtime, meta, rebuilds
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self.staying: frozenset[GroupId] = frozenset()
-        # New at the start, and not created yet: an earlier replica of the group was still here.
+        # Replicas that were new at startup but could not be created yet, because an earlier replica
+        # of the same group was still here.
         self._unborn: set[tuple[GroupId, ReplicaId]] = set()
 
     def start(self) -> None:
-        """Open what is on disk here, and create what the map places here. Removes nothing: the map
-        that a node starts with may be old.
+        """Open the replicas that are on disk, and create those that the cluster map places here.
+
+        Nothing is removed, because the map that a node starts with may be stale.
         """
         for group, (replica, configuration) in self._placed().items():
             held = self._stored().get(group)
@@ -71,14 +74,17 @@ class Hosting:
         for group, replica in self._stored().items():
             if group != META_GROUP or self._meta is not None:
                 self._open(group, replica)
-        self._rebuilds = False  # what is placed here later was not here before
+        self._rebuilds = False  # A replica that is placed here later was not in the damaged store.
         self._adopted()
 
     def adopt(self, may_remove: Callable[[GroupId], bool]) -> None:
-        """Make what is hosted here what a newer map says. Between two turns of the runtime only.
+        """Create and remove replicas to match a newer cluster map.
 
-        may_remove: whether nobody needs what a replica here has. Until then it stays, its group is
-        among `staying`, and this is to be called again.
+        Call it only between Raft steps.
+
+        `may_remove` returns whether a local replica's data is no longer needed. Until it does, the
+        replica is kept, its group is listed in `pending_removal`, and this method must be called
+        again.
         """
         placed, staying = self._placed(), set[GroupId]()
         for group, held in self._stored().items():
@@ -90,7 +96,8 @@ class Hosting:
                     staying.add(group)
         if staying - self.staying:
             log.warning(
-                "replicas that are no members any more stay until others serve: of shards %s",
+                "the replicas of shards %s are no longer members, but are kept until other "
+                "replicas serve them",
                 " ".join(map(str, sorted(staying))),
             )
         self.staying = frozenset(staying)
@@ -98,18 +105,21 @@ class Hosting:
             if group not in self._stored():
                 self._create(group, replica, configuration)
                 self._open(group, replica)
-        if self.staying.isdisjoint(placed):  # else a replica has no room here yet
+        # Otherwise a new replica is still waiting for its predecessor to be removed.
+        if self.staying.isdisjoint(placed):
             self._adopted()
 
     def force(self, group: GroupId) -> Configuration:
-        """Make the replica here the only voter of its group (forcing.py), durable with the
-        next flush. Between two turns of the runtime only.
+        """Make the local replica the only voter of its group (see consensus/forcing.py).
+
+        Call this only between Raft steps. The change becomes durable with the next flush.
         """
         stored = self._store.load(group)
         configuration = forcing.forced(stored)
         [replica] = configuration.voters
         log.warning(
-            "shard %d is forced: replica %#x goes on as %#x, alone, with its log up to %d",
+            "shard %d is forced: replica %#x continues as %#x, the only voter, with its log "
+            "up to index %d",
             group,
             stored.replica,
             replica,
@@ -117,7 +127,7 @@ class Hosting:
         )
         self._host.remove_group(group)
         before = self._replicas.pop(group)
-        before.stop("this replica was made the only one of its shard")
+        before.stop("this replica was forced to become the only voter of its shard")
         self._apply_all(group, before.machine, stored)
         first = forcing.first_index(forcing.times_forced(configuration.version))
         effects = renumber.effects(self._store.view(group), first) if group != META_GROUP else ()
@@ -127,40 +137,49 @@ class Hosting:
         return configuration
 
     def go_on_with(self, group: GroupId, copy: Iterable[Write]) -> Configuration:
-        """As force, with an imported copy in place of what the replica here has."""
+        """Replace the local replica's data with an imported copy, and make it the only voter."""
         self._store.write(copy)
         return self.force(group)
 
     def host(self, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:
-        """Have an empty replica that the map does not place here, for a copy to be imported.
-        As one that has lived it elects nobody. Between two turns of the runtime only.
+        """Create an empty replica that the cluster map does not place here, to import a copy into.
+
+        The replica is marked as having lost its data, so it never votes. Call this only between
+        Raft steps.
         """
         self._store.create_group(group, replica, configuration, amnesic=True, lost=True)
         self._open(group, replica)
 
     def begin_again(self, group: GroupId) -> None:
-        """Give up what the replica here has, which was damaged, and have it fetched from its peers.
-        Between two turns of the runtime only; durable with the next flush.
+        """Discard a damaged local replica and recreate it empty, to be rebuilt from its peers.
+
+        Call this only between Raft steps. The change becomes durable with the next flush.
         """
         replica, configuration = self._placed().get(group, (0, None))
         if configuration is None or self._stored().get(group) != replica:
-            return  # moved away meanwhile
-        log.warning("the replica of shard %d begins again, empty", group)
+            return  # The replica was moved to another node in the meantime.
+        log.warning(
+            "the replica of shard %d is recreated empty, to be rebuilt from its peers", group
+        )
         self._host.remove_group(group)
-        self._replicas.pop(group).stop("this replica was damaged, and is fetched from its peers")
+        self._replicas.pop(group).stop(
+            "this replica was damaged and is being rebuilt from its peers"
+        )
         self._store.remove_group(group)
         self._store.create_group(group, replica, configuration, amnesic=True, lost=True)
         self._open(group, replica)
 
     async def set_aside(self, replica: Replica, why: str) -> None:
-        """Stop a damaged replica for good: it neither votes nor serves, and is not opened again.
+        """Quarantine a damaged replica, so that it never again votes, serves or is opened.
 
-        On disk when this returns. Does nothing where that is done. Raises DiskError.
+        The quarantine is durable when this method returns. A replica that is already quarantined is
+        left unchanged. Raises DiskError.
         """
 
         def stop() -> None:
             there = (replica.group, replica.replica) in self._store.groups()
-            if there and not self._store.is_set_aside(replica.group):  # else it was moved meanwhile
+            # Otherwise it was moved or quarantined in the meantime.
+            if there and not self._store.is_set_aside(replica.group):
                 self._host.remove_group(replica.group)
                 replica.lead(Leadership())
                 self._set_aside(replica, why)
@@ -168,20 +187,22 @@ class Hosting:
         await self._runtime.between_turns(stop)
         await self._runtime.flushed()
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- internals -------------------------------------------------------------------------------
 
     def _set_aside(self, replica: Replica, why: str) -> None:
         log.critical(
-            "the replica of shard %d steps aside, it neither votes nor serves: %s. It is fetched "
-            "again from its peers once a majority of them is well",
+            "the replica of shard %d is quarantined and neither votes nor serves: %s. It "
+            "will be rebuilt from its peers once a majority of them is healthy",
             replica.group,
             why,
         )
         self._store.set_aside(replica.group)
-        replica.stop("this replica is damaged and was set aside; see the node's log")
+        replica.stop("this replica is damaged and was quarantined; see the node's log")
 
     def _apply_all(self, group: GroupId, machine: StateMachine, stored: StoredLog) -> None:
-        """What is in the log counts as committed, known to be or not."""
+        """Apply every remaining entry in a replica's log, whether it is known to be committed or
+        not.
+        """
         applied, view = stored.applied_index, self._store.view(group)
         while applied < stored.last_index:
             found = self._store.log(group).entries(applied + 1, stored.last_index, APPLY_BYTES)
@@ -191,7 +212,8 @@ class Hosting:
             applied = found[-1].index
 
     def _adopted(self) -> None:
-        # The level first: this node's copy of the map does not hold it.
+        # The feature level is stored first, because this node's copy of the map does not contain
+        # it.
         self._store.raise_feature_level(self._view.feature_level)
         self._view.adopted()
 
@@ -209,7 +231,9 @@ class Hosting:
         return mine
 
     def _is_ahead(self, group: GroupId, held: ReplicaId) -> bool:
-        """Whether the replica here knows of a membership of its own that the map does not yet."""
+        """Return whether a local replica is a member of a configuration newer than the cluster
+        map's.
+        """
         known = self._host.configuration(group)
         return (
             known is not None
@@ -218,16 +242,16 @@ class Hosting:
         )
 
     def _create(self, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:
-        # What may have lived here before looks the same as what is new, but to who saw the map
-        # before: consensus finds out what it may have promised.
+        # Only the previously saved map can distinguish a new replica from one whose disk was lost.
+        # When in doubt, the replica starts as rejoining.
         amnesic = not self._view.is_new(replica) and (group, replica) not in self._unborn
         self._unborn.discard((group, replica))
         lost = amnesic and self._rebuilds
         self._store.create_group(group, replica, configuration, amnesic=amnesic, lost=lost)
-        log.info("shard %d has a new replica, %#x", group, replica)
+        log.info("created a new replica of shard %d: %#x", group, replica)
 
     def _open(self, group: GroupId, replica: ReplicaId) -> None:
-        """One damaged log sets its replica aside, and leaves those of other shards running."""
+        """Open a replica. A corrupt log quarantines that replica, and other shards keep running."""
         opened = self._replicas[group] = self._replica(group, replica)
         try:
             self._host.add_group(now_s(), group, self._store.load(group), self._store.log(group))
@@ -235,8 +259,8 @@ class Hosting:
             self._set_aside(opened, str(error))
 
     def remove(self, group: GroupId) -> None:
-        """Give up the replica here. Between two turns of the runtime only."""
-        log.info("the replica of shard %d is no member any more: it is removed here", group)
+        """Stop and delete the local replica of a group. Call this only between Raft steps."""
+        log.info("removing the replica of shard %d, which is no longer a member", group)
         self._host.remove_group(group)
         removed = self._replicas.pop(group, None)
         if removed is not None:
@@ -260,7 +284,7 @@ class Hosting:
 
 @dataclass(frozen=True, slots=True)
 class _GroupStanding:
-    """Implements Standing."""
+    """Implements ConsensusStatus for one group."""
 
     view: ClusterView
     host: Host

@@ -1,1 +1,1 @@
-"""The files of a store as files: damaged, set aside, checked."""
+"""File-level operations on a store: checksums, corruption checks and quarantine."""

@@ -1,4 +1,4 @@
-"""Checksums of log entries, and digests that compare the states of replicas. Pure."""
+"""Pure functions that compute log entry checksums and the state digests of replicas."""
 
 from __future__ import annotations
 
@@ -25,13 +25,15 @@ _TAGGED = struct.Struct("<BI")
 _PUT, _DELETE, _DELETE_RANGE, _DELETE_BODY = 1, b"\x02", b"\x03", b"\x04"
 _BODY = struct.Struct("<QI")
 
-EMPTY_DIGEST = bytes(16)  # of a shard that has applied nothing
+EMPTY_DIGEST = bytes(16)  # The digest of a shard that has applied nothing.
 
 
 def entry_checksum(entry: Entry) -> int:
-    """CRC-32C of an entry: (index, term, kind) as u64, u64, u32 little-endian, payload, bodies.
+    """Return the CRC-32C of a log entry.
 
-    Bodies are covered as one string: where one ends and the next begins is in their own headers.
+    The checksum covers the index, term and kind (little-endian u64, u64, u32), then the payload,
+    then the bodies. The bodies are covered as one byte string, because their own headers define
+    their boundaries.
     """
     checksum = google_crc32c.value(_ENTRY.pack(entry.index, entry.term, entry.kind))
     checksum = google_crc32c.extend(checksum, entry.payload)
@@ -41,17 +43,18 @@ def entry_checksum(entry: Entry) -> int:
 
 
 def chain_digest(previous: bytes, effects: Iterable[Effect]) -> bytes:
-    """The digest after one more applied entry: xxh3-128 of the previous one and the effects.
+    """Return the state digest after applying one more entry.
 
-    Replicas that applied the same entries have the same digest; one that diverged keeps another
-    for ever. Part of what is stored: changing the encoding below needs a new record format.
+    The digest is the xxh3-128 hash of the previous digest and the entry's effects. Replicas that
+    applied the same entries have the same digest, and a replica that diverged once differs forever.
+    Digests are stored, so changing the encoding below requires a new record format.
     """
     if isinstance(effects, Rows):
         return xxhash.xxh3_128_digest(previous + effects.digest_input)
     parts = [previous]
     add, tagged, length = parts.append, _TAGGED.pack, _LENGTH.pack
     for effect in effects:
-        if type(effect) is Put:  # nearly all of them
+        if type(effect) is Put:  # Fast path: nearly all effects are puts.
             key, value = effect.key, effect.value
             add(tagged(_PUT, len(key)))
             add(key)
@@ -60,7 +63,7 @@ def chain_digest(previous: bytes, effects: Iterable[Effect]) -> bytes:
             continue
         match effect:
             case Put():
-                raise AssertionError("no class is below Put")
+                raise AssertionError("Put has no subclasses")
             case Delete(key):
                 parts += (_DELETE, _LENGTH.pack(len(key)), key)
             case DeleteRange(start, end):

@@ -1,4 +1,4 @@
-"""The data folder of a node: created durably, and checked for whose it is."""
+"""Creates a node's data directory durably, and checks its owner and its manifest."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from mailraft.node.engine.records import Identity
 
 
 def make_folder(path: Path) -> None:
-    """Make it and what leads to it, so that a power cut takes none of it away again."""
+    """Create a directory and its parents, and sync them so that they survive a power failure."""
     if not path.exists():
         make_folder(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
@@ -19,33 +19,35 @@ def make_folder(path: Path) -> None:
 
 
 def check_manifest(database: Path) -> None:
-    """Raises FileDamagedError where RocksDB would not see it: it takes a record whose length has
-    changed for one that is half written, hence for the end, and forgets the tables that come
-    behind it without a word.
+    """Raise FileDamagedError for manifest corruption that RocksDB would not detect.
+
+    RocksDB treats a record with a corrupt length as a partial write at the end of the manifest, and
+    silently forgets the tables listed after it.
     """
     try:
         name = (database / "CURRENT").read_text("ascii").strip()
         data = (database / name).read_bytes()
     except (OSError, ValueError):
-        return  # a new folder, or RocksDB says what is wrong with it
+        return  # Either the directory is new, or RocksDB will report the problem itself.
     block = log_blocks.damaged_block(data)
     if block is not None:
         raise FileDamagedError(
-            f"{database / name}: a record of it is damaged, in the block at {block}. Move the "
-            "folder away and let the node be rebuilt from its peers"
+            f"{database / name}: a record is damaged in the block at offset {block}. Move "
+            "the data directory away and let the node be rebuilt from its peers"
         )
 
 
 def check_identity(found: Identity, wanted: Identity, where: str) -> None:
-    """Raises WrongClusterError, WrongNodeError."""
+    """Raise WrongClusterError or WrongNodeError unless the stored identity is the expected one."""
     if found.cluster_id != wanted.cluster_id:
         raise WrongClusterError(
             f"{where} belongs to cluster {found.cluster_id!r} (node {found.node}), not to "
-            f"{wanted.cluster_id!r}. Point this node at its own folder, or at an empty one"
+            f"{wanted.cluster_id!r}. Configure this node with its own data directory, or "
+            "with an empty one"
         )
     if found.node != wanted.node:
         raise WrongNodeError(
-            f"{where} belongs to node {found.node} of this cluster, not to node {wanted.node}. "
-            "Two nodes on one folder, or one folder under two numbers, would lose acknowledged "
-            "mail: correct the node number or the folder"
+            f"{where} belongs to node {found.node} of this cluster, not to node "
+            f"{wanted.node}. Using one data directory for two node numbers would lose "
+            "acknowledged mail: correct the node number or the data directory"
         )

@@ -1,7 +1,8 @@
-"""Reads a store that was set aside, and changes nothing in it. It may be damaged anywhere.
+"""Read-only access to a quarantined store, any part of which may be corrupt.
 
-What the state machine keeps has to be read whole: a row that is missing would make it another
-state. A body may be lost: reads of that mail fail, and all else goes on.
+The state machine's rows must be read completely, because a missing row would produce a different
+state. A message body may be lost: reads of that message then fail, and everything else keeps
+working.
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.snapshot import BODY_FAMILY, SnapshotSource
 from mailraft.wire import bodies
 
-# It is read once, from one end to the other.
+# The store is read once, sequentially, so a small cache is enough.
 _OPTIONS = StoreOptions(block_cache_bytes=16 * MIB, max_open_files=128)
 
 
 class KeptStore:
-    """`database`: the folder of RocksDB. Raises EngineError where it does not open."""
+    """A quarantined store, opened read-only to recover its replicas.
+
+    `database` is the RocksDB directory. The constructor raises EngineError if it cannot be opened.
+    """
 
     def __init__(self, database: Path) -> None:
         self._backend = RocksBackend(database, _OPTIONS, read_only=True)
@@ -39,21 +43,21 @@ class KeptStore:
         self._backend.close()
 
     def groups(self) -> list[GroupId]:
-        """Of which a copy is in it. Raises CorruptionError."""
+        """Return the groups that have a replica in this store. Raises CorruptionError."""
         rows = self._backend.scan(keys.META, *keys.GROUP_RECORDS)
         return [keys.group_of_record(key) for key, _ in rows]
 
     def reach(self, group: GroupId) -> Reach:
-        """Raises EngineError."""
+        """Return how much of a group's replica is readable. Raises EngineError."""
         state = load_group(self._backend, group)
         return reach(self._backend, state, self._log(state))
 
     def source(self, group: GroupId) -> Salvage:
-        """All that was applied. Raises EngineError."""
+        """Return a snapshot source for a group's applied state. Raises EngineError."""
         return Salvage(self._backend, load_group(self._backend, group))
 
     def entries(self, group: GroupId, last: int) -> Iterator[Entry]:
-        """Of the log behind what was applied, up to `last`. Raises LogCorruptError."""
+        """Yield the log entries after the applied index, up to `last`. Raises LogCorruptError."""
         state = load_group(self._backend, group)
         log, at = self._log(state), state.applied.index
         while at < last:
@@ -66,17 +70,21 @@ class KeptStore:
 
 
 class Salvage(SnapshotSource):
-    """As a snapshot, with those bodies that can be read; `lost`: how many cannot."""
+    """A snapshot source for a damaged store that skips unreadable message bodies.
+
+    `lost` counts the referenced bodies that could not be read.
+    """
 
     def __init__(self, backend: Backend, state: GroupState) -> None:
         super().__init__(backend, state)
         self.lost = 0
         (family, rows), _ = self._scans
         first = next(rows, None)
-        if first is None:  # nothing was applied: that as well has to be said
+        # Nothing was applied, but a snapshot must still contain the applied position.
+        if first is None:
             record = state.state_prefix + keys.SHARD_RECORD
             first = record, records.encode_applied(state.applied)
-        # One by one: a scan ends at the first body that is damaged.
+        # The bodies are read individually, because a scan would stop at the first corrupt one.
         self._scans = (
             (family, chain((first,), rows)),
             (BODY_FAMILY, self._bodies(backend, state)),
@@ -92,7 +100,7 @@ class Salvage(SnapshotSource):
             (keys.blob_of(key), record_pb2.BlobRecord.FromString(value).references > 0)
             for key, value in rows(keys.blob(0, 0), keys.request_bucket(0))
         )
-        # What nothing refers to yet may be an upload on its way.
+        # A body without references may belong to an upload in progress.
         free = sorted(
             (keys.free_body_of(key)[1:], False)
             for key, _ in rows(keys.free_body(0), keys.DEAD_BODIES[0])

@@ -1,12 +1,15 @@
-"""A damaged store is moved aside, never deleted before what it held is whole again elsewhere.
+"""Quarantines a damaged store, and keeps it until its data has been restored from peers.
 
-FOLDER/damaged          what was found: the next start moves the store aside
-FOLDER/quarantine/...   the store as it was found, and why (`damaged`), until the repair is complete
-FOLDER/kept/WHEN/...    the same, of shards that an operator let go on without a majority: what is
-                        in it may be nowhere else, and it stays until an operator says so
+The following paths are relative to the data directory:
 
-At most one quarantine. Damage to a store that is only being filled again says more of its disk than
-of its bytes: that is for an operator.
+- `damaged` describes the damage that was found. The next start quarantines the store.
+- `quarantine/` holds the store as it was found, with its `damaged` file, until the repair is
+  complete.
+- `kept/TIMESTAMP/` holds a store in the same way, for shards that an operator forced to continue
+  without a majority. Its data may exist nowhere else, so it stays until an operator discards it.
+
+There is at most one quarantine. If a store is damaged again while it is being rebuilt, the disk
+itself is probably failing, and an operator must act.
 """
 
 from __future__ import annotations
@@ -25,16 +28,16 @@ from mailraft.node.engine.files.watermark import sync_path
 DAMAGED_FILE: Final = "damaged"
 QUARANTINE_FOLDER: Final = "quarantine"
 KEPT_FOLDER: Final = "kept"
-UNFINISHED: Final = "new"  # in it: a copy that is being made
-GONE_FOLDER: Final = "quarantine.gone"  # being removed
-# The folder of a Store, and of a copy of it.
+UNFINISHED: Final = "new"  # A copy in progress, inside the `kept` directory.
+GONE_FOLDER: Final = "quarantine.gone"  # A directory that is being removed.
+# The names of the RocksDB directory in a store and in a checkpoint of a store.
 DATABASES: Final = ("db", "db-copy")
 REASON_BYTES_MAX: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
 class Aside:
-    """A store that was set aside: its name within the node's folder, where it lies, and why."""
+    """A quarantined or kept store: its name in the data directory, its path and the reason."""
 
     name: str
     database: Path
@@ -42,9 +45,10 @@ class Aside:
 
 
 def mark(folder: Path, reason: str) -> None:
-    """Have the next start move the store aside; on disk when this returns. The first reason stays.
+    """Durably mark the store as damaged, so that the next start quarantines it.
 
-    Raises OSError: the disk takes not even that, and the next start will find the damage itself.
+    If the store is already marked, the first reason is kept. Raises OSError if the marker cannot be
+    written; the next start will then detect the damage itself.
     """
     if (folder / DAMAGED_FILE).exists():
         return
@@ -58,48 +62,52 @@ def mark(folder: Path, reason: str) -> None:
 
 
 def marked(folder: Path) -> str | None:
-    """Why the store in the folder is to be moved aside; None: it is not."""
+    """Return the reason why the store is marked as damaged, or None if it is not marked."""
     return _read(folder / DAMAGED_FILE)
 
 
 def kept(folder: Path) -> str | None:
-    """Why a store was moved aside whose repair is not complete; None: there is none."""
+    """Return the reason for the current quarantine, or None if no repair is in progress."""
     return _read(folder / QUARANTINE_FOLDER / DAMAGED_FILE)
 
 
 def set_aside(folder: Path, names: tuple[str, ...]) -> None:
-    """Move these of the folder, which was marked, into its quarantine: all of them, also when it is
-    cut off and called again. Raises CorruptionError when another is kept there, OSError.
+    """Move the named entries of a data directory that is marked as damaged into quarantine.
+
+    An interrupted call can be repeated to complete the move. Raises CorruptionError if a quarantine
+    already exists, and OSError if the move fails.
     """
     kept_folder = folder / QUARANTINE_FOLDER
     before = kept(folder)
     if before is not None:
         raise CorruptionError(
-            f"{folder} is damaged ({marked(folder)}), and was before ({before}): it was not filled "
-            f"again from its peers yet. Replace the disk and bring {kept_folder} along: it may be "
-            f"the best copy that is left. Or move the other files of {folder} away, and start again"
+            f"{folder} is damaged ({marked(folder)}), and earlier damage ({before}) has not "
+            f"been repaired from its peers yet. Replace the disk and copy {kept_folder} to "
+            "the new one, because it may be the best remaining copy. Alternatively, move "
+            f"the other files in {folder} away and start the node again"
         )
     kept_folder.mkdir(mode=0o700, exist_ok=True)
     for name in names:
         if (folder / name).exists():
             (folder / name).replace(kept_folder / name)
     sync_path(kept_folder)
-    # Last: with it the move is complete.
+    # The marker is moved last, because its presence in the quarantine completes the move.
     (folder / DAMAGED_FILE).replace(kept_folder / DAMAGED_FILE)
     sync_path(kept_folder)
     sync_path(folder)
 
 
 def keep_copy(folder: Path, reason: str, copy: Callable[[Path], None]) -> None:
-    """Have `copy` put what is there into the quarantine, before a part of it is given up. Raises
-    what that raises, OSError.
+    """Save a copy of the store in quarantine, before a part of the store is discarded.
+
+    `copy` writes the copy to the given directory. Raises OSError, or any error of `copy`.
     """
     assert kept(folder) is None
     _copy_into(folder / QUARANTINE_FOLDER, reason, copy)
 
 
 def aside(folder: Path) -> list[Aside]:
-    """Every store that lies here beside the live one, and is whole as it was set aside."""
+    """Return all complete quarantined and kept stores in a data directory."""
     found: list[Aside] = []
     for place in (folder / QUARANTINE_FOLDER, *_held(folder)):
         why = _read(place / DAMAGED_FILE)
@@ -110,8 +118,9 @@ def aside(folder: Path) -> list[Aside]:
 
 
 def keep(folder: Path) -> str:
-    """What is in the quarantine stays until an operator says so; answers its new name. Raises
-    OSError.
+    """Keep the quarantined store until an operator discards it, and return its new name.
+
+    Raises OSError.
     """
     place = _next(folder)
     (folder / QUARANTINE_FOLDER).replace(place)
@@ -121,7 +130,7 @@ def keep(folder: Path) -> str:
 
 
 def add_copy(folder: Path, reason: str, copy: Callable[[Path], None]) -> str:
-    """As keep_copy, of what stays until an operator says so; answers its name."""
+    """Save a copy of the store that stays until an operator discards it, and return its name."""
     place = _next(folder)
     unfinished = place.with_name(UNFINISHED)
     _copy_into(unfinished, reason, copy)
@@ -131,13 +140,14 @@ def add_copy(folder: Path, reason: str, copy: Callable[[Path], None]) -> str:
 
 
 def held(folder: Path) -> list[str]:
-    """Names of what stays until an operator says so."""
+    """Return the names of the stores that stay until an operator discards them."""
     return [each.name for each in aside(folder) if each.name != QUARANTINE_FOLDER]
 
 
 def drop_held(folder: Path, names: Iterable[str]) -> None:
-    """Remove what an operator no longer needs. Names that are not there are gone already. Blocks on
-    the disk. Raises OSError.
+    """Delete the named kept stores, ignoring names that no longer exist.
+
+    The call blocks on the disk, and raises OSError.
     """
     gone = folder / GONE_FOLDER
     for name in set(names) & set(held(folder)):
@@ -147,13 +157,13 @@ def drop_held(folder: Path, names: Iterable[str]) -> None:
 
 
 def clear(folder: Path) -> None:
-    """At a start: remove what was being removed, or copied, when the last process ended."""
+    """At startup, remove the remains of a deletion or copy that the last process did not finish."""
     for name in (GONE_FOLDER, f"{KEPT_FOLDER}/{UNFINISHED}"):
         shutil.rmtree(folder / name, ignore_errors=True)
 
 
 def drop(folder: Path) -> None:
-    """What was set aside is whole again: remove it. Blocks on the disk. Raises OSError."""
+    """Delete the quarantined store after its repair. Blocks on the disk, and raises OSError."""
     gone = folder / GONE_FOLDER
     shutil.rmtree(gone, ignore_errors=True)
     (folder / QUARANTINE_FOLDER).replace(gone)
@@ -161,7 +171,7 @@ def drop(folder: Path) -> None:
 
 
 def _copy_into(place: Path, reason: str, copy: Callable[[Path], None]) -> None:
-    shutil.rmtree(place, ignore_errors=True)  # a try that was cut off
+    shutil.rmtree(place, ignore_errors=True)  # Remove the remains of an interrupted attempt.
     place.mkdir(mode=0o700)
     copy(place)
     file = place / DAMAGED_FILE
@@ -171,12 +181,12 @@ def _copy_into(place: Path, reason: str, copy: Callable[[Path], None]) -> None:
 
 
 def _held(folder: Path) -> list[Path]:
-    """In the order in which they were made."""
+    """Return the directories of the kept stores, oldest first."""
     return sorted(each for each in (folder / KEPT_FOLDER).glob("*") if each.name != UNFINISHED)
 
 
 def _next(folder: Path) -> Path:
-    """A name with the time at which it is made."""
+    """Return the path for a new kept store, named after the current time."""
     kept_folder = folder / KEPT_FOLDER
     if not kept_folder.exists():
         kept_folder.mkdir(mode=0o700)

@@ -1,4 +1,4 @@
-"""How far a stored copy of a replica reaches, for a choice among damaged copies. Pure."""
+"""Measures how much of a stored replica is readable, to choose among damaged copies."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ READ_BYTES = 4 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """`last_term`, `last_index`: the end of what can be read; `damage`: why there is no more."""
+    """Describes how much of a stored replica can be read.
+
+    `last_term` and `last_index` identify the last readable log entry. `damage` explains why the log
+    is not readable beyond it.
+    """
 
     replica: ReplicaId
     configuration: Configuration
@@ -33,8 +37,10 @@ class Reach:
 
 
 def reach(backend: Backend, state: GroupState, log: GroupLog) -> Reach:
-    """Proves every entry above what was applied: below, the state counts. Raises CorruptionError
-    where not even the applied position can be read.
+    """Verify the log entries above the applied index, and return how far the replica is intact.
+
+    Entries up to the applied index are not checked, because the state covers them. Raises
+    CorruptionError if the applied position itself cannot be read.
     """
     index, term, damage = state.applied.index, state.applied.term, ""
     at_once = READ_BYTES
@@ -43,10 +49,10 @@ def reach(backend: Backend, state: GroupState, log: GroupLog) -> Reach:
             last = log.entries(index + 1, state.last_index, at_once)[-1]
             index, term = last.index, last.term
         except LogCorruptError as error:
-            # One by one up to the damaged one.
+            # Retry one entry at a time to find the corrupt one.
             at_once, damage = 0, str(error) if not at_once else ""
     if state.applied.index > state.last_index:
-        damage = f"its log ends at {state.last_index}, before what was applied"
+        damage = f"the log ends at index {state.last_index}, before the applied index"
     clock = backend.get(keys.STATE, state.state_prefix + keys.SHARD_CLOCK)
     return Reach(
         replica=state.birth.replica,
@@ -64,7 +70,7 @@ def reach(backend: Backend, state: GroupState, log: GroupLog) -> Reach:
 
 
 def _newest(backend: Backend, state: GroupState) -> Configuration:
-    """Of a log that is damaged in between, what it began with."""
+    """Return the latest configuration in a log, or the one at its base if the log is corrupt."""
     try:
         found = configurations_in(backend, state)
     except (LogCorruptError, CorruptionError):

@@ -1,11 +1,11 @@
-"""Looks for changed bytes in the files of a store, past RocksDB and its caches.
+"""Detects corruption in the files of a store by reading them directly, bypassing all caches.
 
-Tables and blobs never change once they are whole: what they were when first seen is remembered, and
-compared with what they are. Logs and manifests grow: each of their records has a checksum. What was
-written wrong at first is found by reading rows (node/repair/scrub.py), where RocksDB proves each
-block.
+SST and blob files never change once they are complete, so their hash is recorded when they are
+first seen and compared on later passes. Write-ahead logs and manifests grow, but each of their
+records has a checksum. Data that was already wrong when it was written is found by reading the rows
+(node/repair/scrub.py), which makes RocksDB verify each block.
 
-Reads block on the disk: for a worker thread.
+The reads block on the disk, so call this module from a worker thread.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from mailraft.node.engine.files.watermark import is_whole
 from mailraft.node.engine.store import DATABASE_FOLDER, WATERMARK_FILE
 
 CHUNK_BYTES: Final = 1 << 20
-# A file is whole once nothing was done to it for so long (a table that was ingested may be given
-# its sequence number in place) and its end is there.
+# A file counts as complete once it has a footer and has been unchanged for this long. RocksDB may
+# still write a sequence number into a table that it has just ingested.
 SETTLED_S: Final = 5.0
 
-# Formats of RocksDB: block_based_table (footer), blob_log_format (footer).
+# The magic numbers in the footers of RocksDB's block_based_table and blob_log_format.
 _TABLE_MAGIC: Final = (0x88E241B785F4CFF7).to_bytes(8, "little")
 _BLOB_MAGIC: Final = (2395959).to_bytes(4, "little")
 _BLOB_FOOTER_BYTES: Final = 32
 _CURRENT = re.compile(rb"MANIFEST-\d{6,}\n")
-# Nothing reads these: RocksDB writes them, each start a new OPTIONS.
+# RocksDB writes these files but never reads them. It writes a new OPTIONS file at each start.
 UNREAD: Final = ("OPTIONS-", "IDENTITY", "rocksdict-config.json")
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """A whole file, as it was."""
+    """The inode, size and hash that were recorded for a complete file."""
 
     inode: int
     size_bytes: int
@@ -48,8 +48,10 @@ class Seen:
 
 
 class FileLook:
-    """One look at one file. `steps` reads it; then `wrong` says what is wrong with it, if anything,
-    and `seen` what to remember.
+    """One integrity check of one file.
+
+    Iterating over `steps` reads the file. Afterwards `problem` describes any corruption, and
+    `fingerprint` holds the value to remember for the next check.
     """
 
     def __init__(self, path: Path, before: Seen | None, *, settled_s: float = SETTLED_S) -> None:
@@ -58,13 +60,14 @@ class FileLook:
         self.seen: Seen | None = None
 
     def steps(self) -> Iterator[int]:
-        """Yields bytes read. Nothing where the file is gone: RocksDB removes what it needs no more.
+        """Check the file in chunks, and yield the number of bytes read for each chunk.
 
-        Raises nothing: what cannot be read is wrong.
+        A missing file yields nothing, because RocksDB deletes files that it no longer needs. A read
+        error is recorded as a problem instead of being raised.
         """
         try:
             with self._path.open("rb", buffering=0) as file:
-                # What the kernel has in memory says nothing of the disk; it drops what is clean.
+                # Drop clean pages from the page cache, so that the check reads the disk itself.
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
                 yield from self._look(file.fileno())
         except FileNotFoundError:
@@ -79,7 +82,7 @@ class FileLook:
         elif name == WATERMARK_FILE:
             data = os.pread(file, CHUNK_BYTES, 0)
             yield len(data)
-            self.wrong = "" if is_whole(data) else "a mark in it is damaged"
+            self.wrong = "" if is_whole(data) else "one of its slots is damaged"
         else:
             yield from self._whole(file)
 
@@ -87,7 +90,7 @@ class FileLook:
         status = os.fstat(file)
         before = self._before
         if before is not None and before.inode != status.st_ino:
-            before = None  # another one that took its name
+            before = None  # A different file has taken the same name.
         if before is None and not (
             self._is_settled(file) and _ended(self._path.name, file, status.st_size)
         ):
@@ -99,21 +102,24 @@ class FileLook:
             yield len(data)
         self.seen = Seen(status.st_ino, at, digest.hexdigest())
         if self._path.name == "CURRENT" and not _CURRENT.fullmatch(os.pread(file, 64, 0)):
-            self.wrong = "it names no manifest"
+            self.wrong = "it does not name a manifest"
         if before is not None and before != self.seen:
-            self.wrong = "its bytes are not what they were"
+            self.wrong = "its contents have changed since the last check"
         if self.wrong:
             self.seen = before
 
     def _records(self, file: int) -> Iterator[int]:
-        """Its end may be being written, or was when its process was killed."""
+        """Verify the records of a write-ahead log or manifest, and yield the bytes read.
+
+        The last record may be incomplete, because it is being written or its writer was killed.
+        """
         at, end = 0, os.fstat(file).st_size
         open_ended = not self._is_settled(file) or not self._is_newest()
         while data := os.pread(file, CHUNK_BYTES, at):
             for begin in range(0, len(data), log_blocks.BLOCK_BYTES):
                 last = open_ended and at + begin + log_blocks.BLOCK_BYTES >= end
                 if not log_blocks.is_whole(data[begin : begin + log_blocks.BLOCK_BYTES], last=last):
-                    self.wrong = f"a record of it is damaged, in the block at {at + begin}"
+                    self.wrong = f"a record is damaged in the block at offset {at + begin}"
                     return
             at += len(data)
             yield len(data)
@@ -128,8 +134,8 @@ class FileLook:
 
 
 def files_of(folder: Path) -> list[Path]:
-    """What is looked at in a node's folder, in an order that stays."""
-    kept = ("LOCK", "LOG")  # nothing in it; RocksDB's diary
+    """Return the files to check in a node's data directory, in a stable order."""
+    kept = ("LOCK", "LOG")  # LOCK is empty, and LOG is RocksDB's diagnostic log.
     found = [
         path for path in (folder / DATABASE_FOLDER).iterdir() if not path.name.startswith(kept)
     ]

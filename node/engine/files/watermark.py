@@ -1,10 +1,11 @@
-"""The durable sequence number in a small file beside RocksDB.
+"""Stores the last durable sequence number in a small file next to the RocksDB directory.
 
-RocksDB's recovery stops at a damaged place of its log and drops the rest without a word, synced
-data included (engine facts: docs/decisions). A store that opens below this mark has lost writes.
+RocksDB's recovery stops at a corrupt record in its write-ahead log and silently drops the rest,
+including synced data (see docs/decisions). A store that opens with a sequence number below this
+watermark has therefore lost writes.
 
-Two slots written in turn, so that a torn write leaves the other: magic | u32 format | u64
-sequence | u32 crc32c, little-endian.
+The file has two slots that are written alternately, so a torn write leaves one slot intact. Each
+slot is little-endian: magic | u32 format | u64 sequence | u32 crc32c.
 """
 
 from __future__ import annotations
@@ -23,16 +24,22 @@ from mailraft.node.engine.errors import CorruptionError, DiskError, DiskFullErro
 
 INTERVAL_SECONDS: Final = 0.1
 _SLOT = struct.Struct("<8sIQI")
-_SLOT_BYTES: Final = 512  # one sector: a disk writes it whole, or the checksum is wrong
+_SLOT_BYTES: Final = 512  # One sector: it is written atomically, or else its checksum fails.
 _MAGIC: Final = b"mrmark\r\n"
 _FORMAT: Final = 1
 
 
 class FileWatermark:
-    """As backend.Watermark. record() blocks on the disk: on the disk thread only, one at a time."""
+    """Implements backend.Watermark with a file.
+
+    `record` blocks on the disk, so it must be called only on the disk thread, one call at a time.
+    """
 
     def __init__(self, path: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
-        """Reads the file if it is there. Raises CorruptionError when no slot of it is whole."""
+        """Load the watermark file if it exists.
+
+        Raises CorruptionError if neither slot is intact.
+        """
         self._path = path
         self._clock = clock
         self._sequence: int | None = None
@@ -76,8 +83,8 @@ class FileWatermark:
         found = [(sequence, slot) for slot, sequence in enumerate(slots) if sequence is not None]
         if not found:
             raise CorruptionError(
-                f"{self._path} is damaged, so this store may have lost writes. "
-                "Move its folder away and let the node be rebuilt from its peers"
+                f"{self._path} is damaged, so this store may have lost writes. Move the data "
+                "directory away and let the node be rebuilt from its peers"
             )
         self._sequence, newest = max(found)
         self._flushed = self._sequence
@@ -85,7 +92,8 @@ class FileWatermark:
 
     def _write(self, sequence: int) -> None:
         if self._sequence is None:
-            # Whole before it gets its name: a file that is there always has a whole slot.
+            # Write a temporary file and rename it, so that an existing file always has an intact
+            # slot.
             fresh = self._path.with_suffix(".new")
             fresh.write_bytes(_encode(sequence) * 2)
             sync_path(fresh)
@@ -100,7 +108,7 @@ class FileWatermark:
 
 
 def sync_path(path: Path) -> None:
-    """Make a file's bytes, or a folder's names, survive a power cut."""
+    """Fsync a file or a directory, so that its contents survive a power failure."""
     file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(file)
@@ -109,7 +117,10 @@ def sync_path(path: Path) -> None:
 
 
 def is_whole(data: bytes) -> bool:
-    """Whether no bit of the file has changed. One slot may: the other one counts then."""
+    """Return whether both slots of a watermark file are intact.
+
+    This is stricter than opening the store, for which one intact slot is enough.
+    """
     return len(data) == 2 * _SLOT_BYTES and all(
         _is_whole(data[at : at + _SLOT_BYTES]) for at in (0, _SLOT_BYTES)
     )
