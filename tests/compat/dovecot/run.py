@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import importlib
 import itertools
 import secrets
 import sys
@@ -12,13 +11,11 @@ import tempfile
 import time
 from pathlib import Path
 
+from tests.compat.dovecot.comparison import both_servers
 from tests.compat.dovecot.server import unavailable_reason
 
 
 async def _run(seed: int, minutes: float, verbose: bool) -> int:
-    # pytest puts the shared test helpers on the path; a plain interpreter does not.
-    sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
-    both_servers = importlib.import_module("tests.compat.dovecot.comparison").both_servers
     print(f"seed {seed}", flush=True)
     with tempfile.TemporaryDirectory() as directory:
         async with both_servers(Path(directory)) as comparison:
