@@ -157,7 +157,7 @@ class Service:
     @classmethod
     def all_retries(cls) -> Counter[str]:
         """Of the client and of the users, since the process began."""
-        dispatcher = cls.mail._transport.dispatcher() if cls.mail is not None else None
+        dispatcher = cls.mail._transport.dispatcher if cls.mail is not None else None
         of_client = {} if dispatcher is None else dispatcher.nodes.balancer.retries.reasons
         found = Counter({f"client {reason}": count for reason, count in of_client.items()})
         found.update({f"user {reason}": count for reason, count in cls.retries.items()})

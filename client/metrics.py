@@ -18,4 +18,4 @@ def register(client: AsyncClient, registry: CollectorRegistry = REGISTRY) -> Non
 
     Raises ValueError when another one is registered there.
     """
-    registry.register(DispatchCollector(client._transport.dispatcher, "mailraft_client"))
+    registry.register(DispatchCollector(lambda: client._transport.dispatcher, "mailraft_client"))

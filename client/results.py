@@ -85,7 +85,7 @@ class Receipt:
             if each.error is not None:
                 raise each.error
         for each in self.recipients:
-            if not each.level_met:
+            if each.served.level_met == common_pb2.LEVEL_MET_NO:
                 raise LevelNotMetError(result=self)
 
 

@@ -12,7 +12,6 @@ from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 # A download takes as long as its bytes do; this ends one whose server went silent.
 STREAM_DEADLINE_S = 300.0
-CLOSED = "this client is closed"
 
 PathLike = str | os.PathLike[str]
 

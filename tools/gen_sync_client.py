@@ -13,7 +13,7 @@ from pathlib import Path
 
 CLIENT = Path(__file__).parent.parent / "client"
 SOURCE = CLIENT / "aio" / "client.py"
-PARTS = ("base", "bodies", "changes", "logins", "mutations")
+PARTS = ("accounts", "base", "bodies", "changes", "logins", "mailboxes", "messages", "search")
 SOURCES = (SOURCE, *(SOURCE.with_name(f"{name}.py") for name in PARTS))
 RUFF = Path(sys.executable).parent / "ruff"
 
@@ -27,8 +27,6 @@ CONCURRENCY = """One client serves any number of threads, or of greenlets under 
 # Each has to be found in client.py, so that none can outlive what it is about.
 REPLACEMENTS = [
     (r"One client serves any number of tasks.*?gave up\.", CONCURRENCY),
-    (r"\bAsyncGenerator\[(.+?), None\]", r"Generator[\1, None, None]"),
-    (r"\bAsyncGenerator\b", "Generator"),
     (r"\bAsyncClient\(", "Client("),
     (r"\bmailraft\.client\.aio\b", "mailraft.client.sync"),
     (r"\b__aenter__\b", "__enter__"),
@@ -38,6 +36,9 @@ REPLACEMENTS = [
 ]
 # Of the other sources.
 MORE_REPLACEMENTS = [
+    (r" or transport\.connect\(end_s\)", ""),  # The blocking dispatcher connects by itself.
+    (r"(?s)\bAsyncGenerator\[(.+?), None\]", r"Generator[\1, None, None]"),
+    (r"\bAsyncGenerator\b", "Generator"),
     (r"\baclosing\b", "closing"),
     (r"\bAsyncClient\b", "Client"),
 ]

@@ -82,7 +82,7 @@ class Client:
     def __init__(self) -> None:
         self._mails = mails()
         self._client = AsyncClient("127.0.0.1:1", insecure=True)
-        self._client._transport._dispatcher = _cut_off(Dispatcher(cluster_map(), Insecure()))
+        self._client._transport.dispatcher = _cut_off(Dispatcher(cluster_map(), Insecure()))
 
     async def run(self) -> int:
         deliveries = (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import time
 from typing import Any
 
 from mailraft.client import calls, noting
@@ -14,6 +15,7 @@ from mailraft.client.incarnations import Guard
 from mailraft.client.options import Consistency, ReadArgs, WriteArgs
 from mailraft.client.session import Session
 from mailraft.client.settings import Settings
+from mailraft.router.core.methods import method_of
 from mailraft.v1 import account_pb2, common_pb2, mailbox_pb2
 from mailraft.wire import errors, feature_levels
 
@@ -39,13 +41,13 @@ class Base:
         self, account_id: str, args: ReadArgs, into: common_pb2.ReadOptions | None = None
     ) -> common_pb2.ReadOptions:
         options = calls.read_options(account_id, self._session, args, self._settings.reads, into)
-        if guard := self._guard_of(account_id):
+        if self._guard is not None and (guard := self._guard_of(account_id)):
             guard.apply(options, explicit_min_state=bool(args.get("min_state")))
         return options
 
     def _write_options(self, args: WriteArgs, account_id: str = "") -> common_pb2.WriteOptions:
         options = calls.write_options(args, self._settings.writes)
-        if guard := self._guard_of(account_id):
+        if self._guard is not None and (guard := self._guard_of(account_id)):
             shared, options = options, common_pb2.WriteOptions(incarnation=guard.incarnation)
             options.MergeFrom(shared)
         return options
@@ -79,12 +81,17 @@ class Base:
         reply = await self._read(request, {"deadline_s": self._deadline_s(args)})
         return str(reply.mailbox.id)
 
-    async def _ask(self, request: Any) -> Any:
-        return await self._transport.unary(request, self._settings.deadline_s)
+    async def _send(self, request: Any, deadline_s: float) -> Any:
+        """Send a unary request and return its response, retrying for up to `deadline_s` seconds."""
+        transport, method = self._transport, method_of(request)
+        end_s = time.monotonic() + deadline_s
+        with transport.abort_on_close(), transport.trace(method.name):
+            dispatcher = transport.dispatcher or await transport.connect(end_s)
+            return await dispatcher.unary(method, request, end_s)
 
-    async def _read(self, request: Any, args: ReadArgs) -> Any:
+    def _read(self, request: Any, args: ReadArgs) -> Any:
         options = self._read_options(request.account_id, args, request.read_options)
-        return await self._call(request, options.min_state, args)
+        return self._call(request, options.min_state, args)
 
     async def _write(self, request: Any, args: WriteArgs) -> Any:
         request.request_id = calls.request_id(args)
@@ -97,9 +104,9 @@ class Base:
         """The reply; what it or its error shows of the account is noted in the session. since: as
         noting.failed has it.
         """
-        guard = self._guard_of(request.account_id)
+        guard = self._guard and self._guard_of(request.account_id)
         try:
-            reply = await self._transport.unary(request, self._deadline_s(args))
+            reply = await self._send(request, self._deadline_s(args))
         except errors.MailraftError as error:
             if guard is not None:  # the error says nothing about any other incarnation
                 since = guard.first_state

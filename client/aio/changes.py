@@ -1,4 +1,4 @@
-"""AsyncClient: what has changed, what is where, what is found."""
+"""The methods of AsyncClient for changes."""
 
 from __future__ import annotations
 
@@ -9,22 +9,20 @@ from typing import Unpack
 from mailraft.client import calls, noting
 from mailraft.client.aio.base import Base
 from mailraft.client.calls import Mailbox
-from mailraft.client.options import ObjectType, ReadArgs, SearchArgs
-from mailraft.client.results import Page
+from mailraft.client.options import (
+    ObjectType,
+    ReadArgs,
+)
 from mailraft.client.settings import STREAM_DEADLINE_S
 from mailraft.client.watching import Watching, WatchingShard, WatchList
 from mailraft.v1 import (
-    blob_pb2,
     change_pb2,
-    message_pb2,
-    message_service_pb2,
-    search_pb2,
 )
-from mailraft.wire import errors, limits
+from mailraft.wire import errors
 
 
-class Changes(Base):
-    """Reads that follow an account, or look into it."""
+class ChangeCalls(Base):
+    """The client methods for changes."""
 
     async def list_changes(
         self,
@@ -138,107 +136,3 @@ class Changes(Base):
             except errors.MailraftError as error:
                 watching.failed(error)
             await self._transport.pause(watching.pause_s())
-
-    async def get_threads(
-        self, account_id: str, thread_ids: Sequence[str], **args: Unpack[ReadArgs]
-    ) -> Sequence[message_pb2.Thread]:
-        """The messages of threads, at most 100, oldest first; those that are gone are left out."""
-        request = message_service_pb2.BatchGetThreadsRequest(
-            account_id=account_id, thread_ids=calls.listed(thread_ids, "thread_ids")
-        )
-        reply: message_service_pb2.BatchGetThreadsResponse = await self._read(request, args)
-        return reply.threads
-
-    async def search_messages(
-        self,
-        account_id: str,
-        only: search_pb2.MessageFilter | None = None,
-        *,
-        mailbox_id: Mailbox = "",
-        page_token: str = "",
-        **args: Unpack[SearchArgs],
-    ) -> Page:
-        """One page of what matches, in one mailbox or all; a page may be empty and not the last.
-
-        Raises FilterUnsupportedError, MailboxNotFoundError, BadPageTokenError.
-        """
-        found_id = await self._mailbox_id(account_id, mailbox_id, args)
-        request = calls.search(account_id, only, found_id, page_token, args)
-        reply: search_pb2.SearchMessagesResponse = await self._read(request, args)
-        return Page(reply.messages, reply.next_page_token, reply.state, reply.served)
-
-    async def iter_search(
-        self,
-        account_id: str,
-        only: search_pb2.MessageFilter | None = None,
-        *,
-        mailbox_id: Mailbox = "",
-        **args: Unpack[SearchArgs],
-    ) -> AsyncGenerator[message_pb2.Message, None]:
-        """Every message that matches, page by page as search_messages."""
-        mailbox_id = await self._mailbox_id(account_id, mailbox_id, args)
-        page_token = ""
-        while True:
-            page = await self.search_messages(
-                account_id, only, mailbox_id=mailbox_id, page_token=page_token, **args
-            )
-            for message in page.messages:
-                yield message
-            page_token = page.next_page_token
-            if not page_token:
-                return
-
-    async def search_uids(
-        self,
-        account_id: str,
-        only: search_pb2.MessageFilter,
-        mailbox: Mailbox = calls.INBOX,
-        **args: Unpack[ReadArgs],
-    ) -> Sequence[tuple[int, int]]:
-        """The UIDs of all that matches in a mailbox, as rising inclusive ranges, in far fewer calls
-        than iter_search takes. deadline_s is of each.
-        """
-        request = search_pb2.SearchMessagesRequest(
-            account_id=account_id,
-            mailbox_id=await self._mailbox_id(account_id, mailbox, args),
-            filter=only,
-            sort=[search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_UID)],
-            page_size=limits.PAGE_SIZE_MAX,
-            uids_only=True,
-        )
-        found: list[tuple[int, int]] = []
-        while True:
-            reply: search_pb2.SearchMessagesResponse = await self._read(request, args)
-            calls.add_uids(found, reply, request.mailbox_id)
-            request.page_token = reply.next_page_token
-            if not request.page_token:
-                return found
-
-    async def get_structure(
-        self, account_id: str, message_id: str, **args: Unpack[ReadArgs]
-    ) -> blob_pb2.GetStructureResponse:
-        """The MIME parts of a message, each with its place in the bytes: fetch_body with that
-        offset and length brings it, still transfer-encoded.
-
-        Raises MessageNotFoundError, BlobCorruptError.
-        """
-        request = blob_pb2.GetStructureRequest(account_id=account_id, message_id=message_id)
-        reply: blob_pb2.GetStructureResponse = await self._read(request, args)
-        return reply
-
-    async def list_uids(
-        self, account_id: str, mailbox: Mailbox = calls.INBOX, **args: Unpack[ReadArgs]
-    ) -> Sequence[tuple[int, int]]:
-        """All UIDs of a mailbox as inclusive ranges; read page by page, so not at one state."""
-        found: list[tuple[int, int]] = []
-        page_token = ""
-        while True:
-            request = message_service_pb2.ListUidsRequest(
-                account_id=account_id, page_token=page_token
-            )
-            calls.name_mailbox(request, mailbox)
-            reply: message_service_pb2.ListUidsResponse = await self._read(request, args)
-            found += zip(reply.ranges[::2], reply.ranges[1::2], strict=True)
-            page_token = reply.next_page_token
-            if not page_token:
-                return found

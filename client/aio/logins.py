@@ -20,7 +20,7 @@ def _fresh(args: ReadArgs) -> ReadArgs:
     return {**args, "consistency": Consistency.LINEARIZABLE}
 
 
-class Logins(Base):
+class LoginCalls(Base):
     """Who may read mail by a password, and what names lead to accounts."""
 
     async def set_password(
@@ -99,8 +99,8 @@ class Logins(Base):
         self, *, page_size: int = 0, deadline_s: float | None = None
     ) -> AsyncGenerator[login_pb2.Alias, None]:
         """All aliases, each once, in no meaningful order, page by page: deadline_s is of a page."""
-        known: cluster_pb2.GetClusterMapResponse = await self._ask(
-            cluster_pb2.GetClusterMapRequest()
+        known: cluster_pb2.GetClusterMapResponse = await self._send(
+            cluster_pb2.GetClusterMapRequest(), self._settings.deadline_s
         )
         for shard in sorted(each.id for each in known.map.shards):
             page_token = ""
@@ -118,10 +118,10 @@ class Logins(Base):
     async def _of_name(self, request: Any, deadline_s: float | None) -> Any:
         """A read of a name that need not be an account: no session knows it."""
         request.read_options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
-        return await self._transport.unary(request, deadline_s or self._settings.deadline_s)
+        return await self._send(request, deadline_s or self._settings.deadline_s)
 
     async def _change_name(self, request: Any, args: WriteArgs) -> None:
         request.request_id = calls.request_id(args)
         request.write_options.CopyFrom(self._write_options(args))
-        reply = await self._transport.unary(request, self._deadline_s(args))
+        reply = await self._send(request, self._deadline_s(args))
         calls.met(reply.served, None)

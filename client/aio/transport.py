@@ -13,14 +13,15 @@ from contextlib import aclosing
 from typing import Any
 
 from mailraft.client.content import Upload
-from mailraft.client.settings import CLOSED, Settings
+from mailraft.client.settings import Settings
 from mailraft.client.watching import Watching
 from mailraft.router.aio import uploads
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.interrupt import Interrupt
 from mailraft.router.aio.watch import Watches
+from mailraft.router.core.failures import CLIENT_CLOSED
 from mailraft.router.core.methods import method_of
-from mailraft.v1 import blob_pb2, change_pb2, common_pb2, delivery_pb2
+from mailraft.v1 import blob_pb2, change_pb2
 from mailraft.wire import bodies, errors, feature_levels, tracing
 from mailraft.wire.greeting import WrongServerError, greet_all
 
@@ -30,53 +31,49 @@ CONNECT_PAUSE_S = 0.1
 class Transport:
     """Usable from any number of tasks of one event loop. Connects when it is first used."""
 
+    # The dispatcher opens a client span for each attempt, so the span of a call is internal.
+    trace = staticmethod(tracing.span)
+
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._dispatcher: Dispatcher | None = None
+        self.dispatcher: Dispatcher | None = None
         self._watches: Watches | None = None
         self._connecting: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None  # of the connections
         self._closed = False
         self._waiting: dict[Interrupt, float] = {}  # calls that are not in their caller's hands
 
-    def dispatcher(self) -> Dispatcher | None:
-        """None until the first call has connected."""
-        return self._dispatcher
-
     @property
     def dictionary(self) -> int:
         """What all servers can open; none before the first call, or if they are targets only."""
-        if self._dispatcher is None:
+        if self.dispatcher is None:
             return bodies.NO_DICTIONARY
-        return self._dispatcher.table.topology.dictionary
+        return self.dispatcher.table.topology.dictionary
 
     @property
     def feature_level(self) -> int:
         """The cluster's feature level; the first one while the cluster map is not known."""
-        if self._dispatcher is None:
+        if self.dispatcher is None:
             return feature_levels.FIRST
-        return self._dispatcher.table.topology.feature_level
+        return self.dispatcher.table.topology.feature_level
 
-    async def unary(self, request: Any, deadline_s: float) -> Any:
-        """The reply to a request, after as many tries as it takes and the deadline allows."""
-        method, end_s = method_of(request), time.monotonic() + deadline_s
-        with Interrupt(self._waiting, 0.0, self._loop), tracing.span(method.name):
-            dispatcher = self._dispatcher or await self._connected(end_s)
-            return await dispatcher.unary(method, request, end_s)
+    def abort_on_close(self) -> Interrupt:
+        """Return a context in which a wait raises FailedPreconditionError if the client closes."""
+        return Interrupt(self._waiting, 0.0, self._loop)
 
     async def stream(self, request: Any, deadline_s: float) -> AsyncGenerator[Any, None]:
         """The parts of a reply. A failed try is followed by another only before the first part."""
         end_s = time.monotonic() + deadline_s
-        with Interrupt(self._waiting):
-            dispatcher = await self._connected(end_s)
+        with self.abort_on_close():
+            dispatcher = await self.connect(end_s)
         async with aclosing(dispatcher.stream(method_of(request), request, end_s)) as parts:
             while (part := await self._next(parts)) is not None:
                 yield part
 
     async def watch(self, watching: Watching) -> AsyncGenerator[change_pb2.WatchResponse, None]:
         """Events of the accounts that are asked for, over one stream a node, until closed."""
-        with Interrupt(self._waiting):
-            dispatcher = await self._connected(time.monotonic() + self._settings.deadline_s)
+        with self.abort_on_close():
+            dispatcher = await self.connect(time.monotonic() + self._settings.deadline_s)
 
         if self._watches is None:
             self._watches = Watches(dispatcher)
@@ -104,52 +101,40 @@ class Transport:
             for chunk in upload.chunks():
                 yield chunk
 
-        with Interrupt(self._waiting):
-            dispatcher = await self._connected(end_s)
+        with self.abort_on_close():
+            dispatcher = await self.connect(end_s)
             return await uploads.upload(dispatcher, upload.header(), chunks(), end_s)
 
-    async def apart(self, work: Callable[[], None]) -> None:
+    async def run_blocking(self, work: Callable[[], None]) -> None:
         """Work that would hold up the event loop."""
         await asyncio.to_thread(work)
 
     async def pause(self, pause_s: float) -> None:
         """Wait, unless the client is closed."""
-        with Interrupt(self._waiting):
+        with self.abort_on_close():
             await asyncio.sleep(pause_s)
-
-    async def deliver(
-        self,
-        delivery: delivery_pb2.Delivery,
-        write_options: common_pb2.WriteOptions,
-        deadline_s: float,
-    ) -> delivery_pb2.DeliveryResult:
-        """One result a recipient, in their order."""
-        end_s = time.monotonic() + deadline_s
-        with Interrupt(self._waiting, 0.0, self._loop):
-            dispatcher = self._dispatcher or await self._connected(end_s)
-            return await dispatcher.deliver(delivery, write_options, end_s)
 
     async def close(self) -> None:
         """Ends all calls and connections."""
         self._closed = True
         for each in self._waiting:
-            each.end(errors.FailedPreconditionError(CLOSED))
+            each.end(errors.FailedPreconditionError(CLIENT_CLOSED))
         if self._connecting is not None:
             self._connecting.cancel()
             await asyncio.wait([self._connecting])
-        dispatcher, self._dispatcher = self._dispatcher, None
+        dispatcher, self.dispatcher = self.dispatcher, None
         if dispatcher is not None:
             await dispatcher.close()
 
     async def _next(self, parts: AsyncGenerator[Any, None]) -> Any:
-        with Interrupt(self._waiting):
+        with self.abort_on_close():
             return await anext(parts, None)
 
-    async def _connected(self, end_s: float) -> Dispatcher:
+    async def connect(self, end_s: float) -> Dispatcher:
         """The dispatcher. Who comes while it is made waits for the same one, until its deadline."""
-        while self._dispatcher is None:
+        while self.dispatcher is None:
             if self._closed:
-                raise errors.FailedPreconditionError(CLOSED)
+                raise errors.FailedPreconditionError(CLIENT_CLOSED)
             if self._connecting is None:
                 self._connecting = asyncio.create_task(self._connect())
                 # Calls that wait raise its error. If none does any more, it counts as seen.
@@ -166,13 +151,13 @@ class Transport:
                 if time.monotonic() + CONNECT_PAUSE_S >= end_s:
                     raise
                 await asyncio.sleep(CONNECT_PAUSE_S)
-        return self._dispatcher
+        return self.dispatcher
 
     async def _connect(self) -> None:
         """Here, and not in a callback: who finds this task done finds the dispatcher, too."""
         settings, self._loop = self._settings, asyncio.get_running_loop()
         try:
-            self._dispatcher = await Dispatcher.connect(
+            self.dispatcher = await Dispatcher.connect(
                 settings.targets, settings.credentials, zone=settings.zone, direct=settings.direct
             )
         except errors.UnavailableError:

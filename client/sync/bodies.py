@@ -27,7 +27,7 @@ _PAUSE_S = 0.2
 _TRANSIENT = (errors.UnavailableError, errors.OverloadedError, errors.DeadlineExceededError)
 
 
-class Bodies(Base):
+class BodyCalls(Base):
     """Calls of Client."""
 
     def fetch_body(
@@ -115,6 +115,18 @@ class Bodies(Base):
                 raise
         download.finish()
 
+    def get_structure(
+        self, account_id: str, message_id: str, **args: Unpack[ReadArgs]
+    ) -> blob_pb2.GetStructureResponse:
+        """The MIME parts of a message, each with its place in the bytes: fetch_body with that
+        offset and length brings it, still transfer-encoded.
+
+        Raises MessageNotFoundError, BlobCorruptError.
+        """
+        request = blob_pb2.GetStructureRequest(account_id=account_id, message_id=message_id)
+        reply: blob_pb2.GetStructureResponse = self._read(request, args)
+        return reply
+
     def upload(
         self,
         account_id: str,
@@ -138,7 +150,7 @@ class Bodies(Base):
         options = self._write_options(args, account_id)
         upload = content.Upload(account_id, data, calls.request_id(args), options, for_request_id)
         end_s = time.monotonic() + args.get("deadline_s", STREAM_DEADLINE_S)
-        self._transport.apart(upload.measure)
+        self._transport.run_blocking(upload.measure)
         while True:
             try:
                 reply: blob_pb2.UploadBlobResponse = self._transport.upload(

@@ -23,7 +23,7 @@ def _fresh(args: ReadArgs) -> ReadArgs:
     return {**args, "consistency": Consistency.LINEARIZABLE}
 
 
-class Logins(Base):
+class LoginCalls(Base):
     """Who may read mail by a password, and what names lead to accounts."""
 
     def set_password(
@@ -100,7 +100,9 @@ class Logins(Base):
         self, *, page_size: int = 0, deadline_s: float | None = None
     ) -> Generator[login_pb2.Alias, None, None]:
         """All aliases, each once, in no meaningful order, page by page: deadline_s is of a page."""
-        known: cluster_pb2.GetClusterMapResponse = self._ask(cluster_pb2.GetClusterMapRequest())
+        known: cluster_pb2.GetClusterMapResponse = self._send(
+            cluster_pb2.GetClusterMapRequest(), self._settings.deadline_s
+        )
         for shard in sorted(each.id for each in known.map.shards):
             page_token = ""
             while True:
@@ -116,10 +118,10 @@ class Logins(Base):
     def _of_name(self, request: Any, deadline_s: float | None) -> Any:
         """A read of a name that need not be an account: no session knows it."""
         request.read_options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
-        return self._transport.unary(request, deadline_s or self._settings.deadline_s)
+        return self._send(request, deadline_s or self._settings.deadline_s)
 
     def _change_name(self, request: Any, args: WriteArgs) -> None:
         request.request_id = calls.request_id(args)
         request.write_options.CopyFrom(self._write_options(args))
-        reply = self._transport.unary(request, self._deadline_s(args))
+        reply = self._send(request, self._deadline_s(args))
         calls.met(reply.served, None)

@@ -134,7 +134,11 @@ class Lane(Generic[Item, Result]):
         over before it was sent (nothing was done), NoAnswerError when it was over later, else what
         `send` raises.
         """
-        return await self.result(self.put(item, size_bytes, deadline_s, units))
+        waiting = self.put(item, size_bytes, deadline_s, units)
+        try:
+            return await waiting.done
+        finally:
+            self.leave(waiting)
 
     def put(
         self, item: Item, size_bytes: int, deadline_s: float, units: int
@@ -159,13 +163,6 @@ class Lane(Generic[Item, Result]):
         if deadline_s < self._timer_s:
             self._watch(deadline_s)
         return waiting
-
-    async def result(self, waiting: Waiting[Item, Result]) -> Result:
-        """The second half of `submit`."""
-        try:
-            return await waiting.done
-        finally:
-            self.leave(waiting)
 
     def leave(self, waiting: Waiting[Item, Result]) -> None:
         """Nobody waits for it any more. If it is not sent yet, it will not be."""
@@ -340,7 +337,7 @@ class Lanes:
         a Delivery with its result, a Small with its response or its error.
         """
         alone = goal.shard if self._nodes.balancer.in_trouble(goal.shard) else None
-        patience = patience_of(goal, timeout_s)
+        patience = patience_of(timeout_s) if goal.whole_time else None
         key = place.address, kind, alone, patience
         lane = self._lanes.get(key)
         if lane is None:
@@ -366,7 +363,7 @@ class Lanes:
         end_s: float,
     ) -> Sequence[delivery_pb2.DeliveryResult]:
         request = delivery_pb2.DeliverMessagesRequest(deliveries=items, write_options=write_options)
-        response = await self._nodes.node(place).unary(
+        response = await self._nodes.pool.node(place.address).unary(
             _DELIVER,
             request,
             _left_s(end_s),
@@ -383,7 +380,7 @@ class Lanes:
     async def _execute(
         self, place: Place, items: Sequence[Small], end_s: float
     ) -> Sequence[Message | errors.MailraftError]:
-        node, metadata = self._nodes.node(place), self._nodes.metadata()
+        node, metadata = self._nodes.pool.node(place.address), self._nodes.metadata()
         if len(items) == 1:
             only = items[0]
             if only.traceparent:

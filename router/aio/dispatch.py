@@ -19,13 +19,13 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
+from mailraft.router.aio.batched_attempts import BatchedAttempt, FirstAttemptFastPath
 from mailraft.router.aio.batching import UNITS_OF_ONE, Lanes, Small, kind_of, units_of
-from mailraft.router.aio.first_tries import Begun, FirstTries
 from mailraft.router.aio.interrupt import Interrupt
-from mailraft.router.aio.nodes import Nodes, Refresh, fetch_capabilities, fetch_map
+from mailraft.router.aio.nodes import Nodes, Refresh, run_query
 from mailraft.router.aio.pool import Pool
 from mailraft.router.core import own_map
-from mailraft.router.core.attempts import Goal, Target
+from mailraft.router.core.attempts import Target
 from mailraft.router.core.call import Ask, Call, FetchMap, Wait
 from mailraft.router.core.failures import LostError, NoAnswerError, commit_unknown
 from mailraft.router.core.goals import (
@@ -36,19 +36,18 @@ from mailraft.router.core.goals import (
     read_anywhere,
 )
 from mailraft.router.core.listing import Listing
+from mailraft.router.core.map_refresh import CapabilitiesQuery, MapQuery
 from mailraft.router.core.methods import (
     Method,
     Route,
     batched_method,
-    method_of,
     small_change,
 )
 from mailraft.router.core.recipients import Part, split
 from mailraft.router.core.stand_in import stand_in_map
-from mailraft.router.core.table import RoutingTable
 from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
+from mailraft.wire import batch_limit, errors, limits, tracing
 from mailraft.wire import credentials as wire_credentials
-from mailraft.wire import errors, limits, tracing
 from mailraft.wire.server import access
 
 # Streams have no deadline; their first part has one, so that a dead node is left for another.
@@ -56,7 +55,6 @@ STREAM_START_S = 10.0
 # Above this a request travels alone.
 SMALL_REQUEST_MAX_BYTES = 64 * 1024
 
-Response = TypeVar("Response", bound=Message)
 Answer = TypeVar("Answer")
 Send = Callable[[Ask], Coroutine[Any, Any, Answer]]
 
@@ -79,11 +77,16 @@ class Dispatcher:
         zone: str = "",
         direct: bool = True,
         pool: Pool | None = None,
+        seeds: Sequence[str] = (),
     ) -> None:
-        self.nodes = Nodes(cluster_map, pool or Pool(credentials), refresh=refresh, zone=zone)
+        self.nodes = Nodes(
+            cluster_map, pool or Pool(credentials), refresh=refresh, zone=zone, seeds=seeds
+        )
+        self.table = self.nodes.table
         self.lanes = Lanes(self.nodes)
-        self._first = FirstTries(self.nodes.balancer, self.lanes)
+        self._fast_path = FirstAttemptFastPath(self.nodes.balancer, self.lanes)
         self._capabilities, self._direct = capabilities, direct
+        self._find_destination = goal_of if direct else forwarded
 
     @classmethod
     async def connect(
@@ -100,9 +103,10 @@ class Dispatcher:
         pool = Pool(credentials)
         try:
             if direct:
-                cluster_map = await fetch_map(pool, addresses)
-                return cls(cluster_map, credentials, zone=zone, pool=pool)
-            stand_in = stand_in_map(addresses, await fetch_capabilities(pool, addresses))
+                cluster_map = await run_query(pool, MapQuery(addresses))
+                return cls(cluster_map, credentials, zone=zone, pool=pool, seeds=addresses)
+            capabilities = await run_query(pool, CapabilitiesQuery(addresses))
+            stand_in = stand_in_map(addresses, capabilities)
 
             async def refresh() -> cluster_pb2.ClusterMap:
                 return stand_in
@@ -112,15 +116,11 @@ class Dispatcher:
             await pool.close()
             raise
 
-    @property
-    def table(self) -> RoutingTable:
-        return self.nodes.balancer.table
-
     async def close(self) -> None:
         """End every call and connection."""
         await self.nodes.close()  # first, since the lanes wait for what is in flight
         await self.lanes.close()
-        self._first.close()
+        self._fast_path.close()
 
     # ---- calls -----------------------------------------------------------------------------------
 
@@ -139,7 +139,7 @@ class Dispatcher:
                 bool(delivery.request_id),
             )
             goal = delivery_goal(topology, shard, write_options, repeatable=repeatable)
-            first = await self._first.make(
+            first = await self._fast_path.send(
                 goal, end_s, kind_of(write_options), delivery, UNITS_OF_ONE
             )
             if isinstance(first, delivery_pb2.DeliveryResult):
@@ -157,7 +157,7 @@ class Dispatcher:
     ) -> Message:
         """The response to any unary call of the API."""
         end_s = _end_s(deadline_s)
-        if self._direct and not method.coalesced:
+        if not method.coalesced and self._direct:
             if isinstance(request, delivery_pb2.DeliverMessagesRequest):
                 return await self._deliver_all(request, end_s)
             if isinstance(request, batch_pb2.ExecuteRequest):
@@ -173,14 +173,6 @@ class Dispatcher:
         except errors.CommitUnknownError as error:
             raise commit_unknown(error, getattr(request, "request_id", b"")) from None
 
-    async def ask(
-        self, request: Message, kind: type[Response], deadline_s: float | None = None
-    ) -> Response:
-        """The response to a request, whose type says which call it is. kind: of the response."""
-        response = await self.unary(method_of(request), request, deadline_s)
-        assert isinstance(response, kind)
-        return response
-
     async def stream(
         self, method: Method, request: Message, deadline_s: float | None = None
     ) -> AsyncGenerator[Message, None]:
@@ -189,17 +181,18 @@ class Dispatcher:
         Another node is tried only before the first response; later a broken stream is an
         UnavailableError, and the caller resumes where it is.
         """
-        if isinstance(request, cluster_pb2.WatchClusterMapRequest):
-            async for update in own_map.watch(self.table, request):
-                yield update
-            return
         nodes = self.nodes
+        if isinstance(request, cluster_pb2.WatchClusterMapRequest):
+            for update in own_map.generate_updates(self.table, request):
+                version = self.table.version
+                yield update
+                await nodes.wait_for_change(version, own_map.HEARTBEAT_S)
         end_s = deadline_s or time.monotonic() + STREAM_START_S
 
         async def begin(ask: Ask) -> tuple[AsyncGenerator[Message, None], Message | None]:
             left_s = None if deadline_s is None else max(0.001, deadline_s - time.monotonic())
             metadata = (*nodes.metadata(), *access.metadata())
-            node = nodes.node(ask.place, streams=True)
+            node = nodes.pool.node(ask.place.address, streams=True)
             responses = node.stream(method, request, left_s, metadata)
             try:
                 # One may be silent until something happens.
@@ -209,7 +202,8 @@ class Dispatcher:
                 await responses.aclose()
                 raise NoAnswerError("the stream did not begin in time") from None
 
-        call = Call(nodes.balancer, self._goal(method, request), end_s, stream=True)
+        goal = self._find_destination(self.table.topology, method, request)
+        call = Call(nodes.balancer, goal, end_s, stream=True)
         responses, response = await self.run(call, begin)
         try:
             while response is not None:
@@ -220,12 +214,16 @@ class Dispatcher:
         finally:
             await responses.aclose()
 
-    async def run(self, call: Call, send: Send[Answer], begun: Begun | None = None) -> Answer:
+    async def run(
+        self, call: Call, send: Send[Answer], begun: BatchedAttempt | None = None
+    ) -> Answer:
         """The answer to a call, after as many tries as it takes. `send` is one try; if one is
         `begun`, the first `send` awaits that.
         """
         nodes = self.nodes
-        step = call.next() if begun is None else call.adopt(begun.ask, begun.began_s, begun.epoch)
+        step = (
+            call.next() if begun is None else call.adopt(begun.plan, begun.started_s, begun.epoch)
+        )
         while True:
             match step:
                 case Ask() as ask:
@@ -252,13 +250,10 @@ class Dispatcher:
 
     # ---- to one node -----------------------------------------------------------------------------
 
-    def _goal(self, method: Method, request: Message) -> Goal:
-        if self._direct:
-            return goal_of(self.table.topology, method, request)
-        return forwarded(self.table.topology, method, request)
-
     async def _ask(self, method: Method, request: Message, end_s: float) -> Message:
-        goal, level = self._goal(method, request), level_of(request)
+        topology = self.table.topology
+        goal = self._find_destination(topology, method, request)
+        level = level_of(request)
         size_bytes = request.ByteSize()
         together = (
             (method.coalesced or (small_change(method, request) and not tracing.recorded()))
@@ -268,45 +263,40 @@ class Dispatcher:
         hedged = (method.name, level) if read_anywhere(goal, method) else None
         small, answer = Small(method, request, size_bytes, ""), None
         if together:
-            answer = await self._first.make(goal, end_s, level, small, 1, hedged)
-        if answer is None or type(answer) is Begun:
+            answer = await self._fast_path.send(goal, end_s, level, small, 1, hedged)
+        if answer is None or type(answer) is BatchedAttempt:
             call = Call(self.nodes.balancer, goal, end_s, hedged=hedged)
             answer = await self._keep_asking(call, small, level if together else None, answer)
         response: Message = answer
         served = getattr(response, "served", None)
-        if isinstance(served, common_pb2.Served):
+        if type(served) is common_pb2.Served and served.map_epoch > topology.epoch:
             self.nodes.saw_epoch(served.map_epoch)
         return response
 
     async def _keep_asking(
-        self, call: Call, asked: Small, level: int | None, begun: Begun | None
-    ) -> Message:
+        self, call: Call, asked: Small, level: int | None, begun: BatchedAttempt | None
+    ) -> Any:
         """level: of its lane; None: it travels alone."""
-        nodes, goal, size_bytes = self.nodes, call.goal, asked.size_bytes
+        nodes, goal, balancer = self.nodes, call.goal, self.nodes.balancer
 
-        async def send(ask: Ask) -> Message:
+        async def send(ask: Ask) -> Any:
             nonlocal begun
-            first, begun = begun, None
-            address, began_s = ask.place.address, first.began_s if first else None
-            answer: Message | errors.MailraftError
-            with (
-                tracing.calling("try", {"shard": goal.shard, "node": address}),
-                nodes.balancer.loads.measured(address, sampled=bool(call.hedged), began_s=began_s),
-            ):
-                if first:
-                    answer = await first.outcome()
-                elif level is not None:
-                    lane = self.lanes.of(ask.place, goal, ask.timeout_s, level)
-                    small = Small(asked.method, asked.request, size_bytes, tracing.traceparent())
-                    answer = await lane.submit(small, size_bytes, time.monotonic() + ask.timeout_s)
-                else:
+            attempt, begun, address = begun, None, ask.place.address
+            with tracing.calling("try", {"shard": goal.shard, "node": address}):
+                if level is None:
                     metadata = (*nodes.metadata(), *access.metadata(), *tracing.metadata())
-                    answer = await nodes.node(ask.place).unary(
-                        asked.method, asked.request, ask.timeout_s, metadata, size_bytes
+                    with balancer.loads.measured(address, sampled=bool(call.hedged)):
+                        return await nodes.pool.node(address).unary(
+                            asked.method, asked.request, ask.timeout_s, metadata, asked.size_bytes
+                        )
+                if attempt is None:
+                    item = Small(
+                        asked.method, asked.request, asked.size_bytes, tracing.traceparent()
                     )
-                if isinstance(answer, errors.MailraftError):
-                    raise answer
-                return answer
+                    attempt = BatchedAttempt(
+                        balancer, self.lanes, goal, ask, balancer.now(), level, item, 1, call.hedged
+                    )
+                return await attempt.wait()
 
         return await self.run(call, send, begun)
 
@@ -315,30 +305,29 @@ class Dispatcher:
         part: Part,
         write_options: common_pb2.WriteOptions | None,
         end_s: float,
-        begun: Begun | None = None,
+        begun: BatchedAttempt | None = None,
     ) -> None:
+        balancer, kind = self.nodes.balancer, kind_of(write_options)
         goal = delivery_goal(
             self.table.topology, part.shard, write_options, repeatable=part.repeatable
         )
 
         async def send(ask: Ask) -> None:
             nonlocal begun
-            first, begun = begun, None
-            if first:
-                part.answered((await first.outcome()).recipients)
-                return
+            attempt, begun = begun, None
             with tracing.calling("try", {"shard": part.shard, "node": ask.place.address}):
-                message = part.message()
-                if traceparent := tracing.traceparent():
-                    message.traceparent = traceparent
-                lane = self.lanes.of(ask.place, goal, ask.timeout_s, kind_of(write_options))
-                end_s = time.monotonic() + ask.timeout_s
-                units = UNITS_OF_ONE if len(part.waiting) == 1 else units_of(message)
-                result = await lane.submit(message, message.ByteSize(), end_s, units=units)
-                part.answered(result.recipients[:])
+                if attempt is None:
+                    message = part.message()
+                    if traceparent := tracing.traceparent():
+                        message.traceparent = traceparent
+                    units = UNITS_OF_ONE if len(part.waiting) == 1 else units_of(message)
+                    attempt = BatchedAttempt(
+                        balancer, self.lanes, goal, ask, balancer.now(), kind, message, units, None
+                    )
+                part.answered((await attempt.wait()).recipients[:])
 
         try:
-            await self.run(Call(self.nodes.balancer, goal, end_s), send, begun)
+            await self.run(Call(balancer, goal, end_s), send, begun)
         except errors.MailraftError as error:
             part.failed(error)
 
@@ -429,27 +418,17 @@ class Dispatcher:
 def fitting(
     items: Sequence[batch_pb2.BatchItem], results: Sequence[batch_pb2.BatchResult]
 ) -> list[batch_pb2.BatchResult]:
-    """Results that stay below the reply's limit. What is past it is left out, from the last on:
-    reads first (REPLY_FULL), then mutations. Those are done: COMMIT_UNKNOWN has them asked again.
-    """
-    fit = list(results)
-    over = sum(result.ByteSize() + 8 for result in results) - limits.RPC_MAX_BYTES
-    for mutations in (False, True):
-        for place in reversed(range(len(fit))):
-            if over <= 0:
-                return fit
-            field, size_bytes = items[place].WhichOneof("request"), fit[place].ByteSize()
-            if (field is not None and batched_method(field).mutation) is not mutations:
-                continue
-            error: errors.MailraftError = errors.ReplyFullError()
-            if field is not None and mutations:
-                request_id = getattr(getattr(items[place], field), "request_id", b"")
-                error = commit_unknown(errors.CommitUnknownError(limits.NO_ROOM), request_id)
-            instead = batch_pb2.BatchResult(error=error.to_status())
-            if size_bytes > instead.ByteSize():
-                over -= size_bytes - instead.ByteSize()
-                fit[place] = instead
-    return fit
+    """Return the results of a batch, with errors in place of those that exceed the size limit."""
+
+    def get_mutation_id(index: int) -> bytes | None:
+        field = items[index].WhichOneof("request")
+        if field is None or not batched_method(field).mutation:
+            return None
+        return getattr(getattr(items[index], field), "request_id", b"")
+
+    sizes_bytes = [result.ByteSize() for result in results]
+    replacements = batch_limit.choose_replacements(sizes_bytes, get_mutation_id)
+    return [replacements.get(index, result) for index, result in enumerate(results)]
 
 
 async def _together(calls: Iterable[Coroutine[Any, Any, Answer]]) -> list[Answer]:

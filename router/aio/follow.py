@@ -28,7 +28,7 @@ async def follow(nodes: Nodes) -> None:
 
 async def _watch_one(nodes: Nodes) -> None:
     places = nodes.table.topology.cluster_places
-    node = nodes.node(random.choice(places), streams=True)
+    node = nodes.pool.node(random.choice(places).address, streams=True)
     request = cluster_pb2.WatchClusterMapRequest(known_epoch=nodes.table.epoch)
     updates = node.stream(_WATCH, request, None, ())
     try:

@@ -4,33 +4,29 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from google.protobuf.message import Message
 
 from mailraft.router.aio.interrupt import Interrupt
-from mailraft.router.aio.pool import Metadata, Node, Pool
+from mailraft.router.aio.pool import Metadata, Pool
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.call import (
-    ASK_TIMEOUT_S,
-    REST_FIRST_S,
-    REST_MAX_S,
-    SILENT_S,
-    silence,
+from mailraft.router.core.call import SILENT_S
+from mailraft.router.core.leader_probe import PROBE_PAUSE_FIRST_S, PROBE_TIMEOUT_S, LeaderProbe
+from mailraft.router.core.map_refresh import (
+    FETCH_ATTEMPT_TIMEOUT_S,
+    GET_MAP,
+    REFRESH_TIMEOUT_S,
+    MapRefresh,
+    ServerQuery,
 )
-from mailraft.router.core.methods import METHODS
-from mailraft.router.core.table import Place, RoutingTable, WrongClusterError
+from mailraft.router.core.table import WrongClusterError
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.metadata import EPOCH_KEY
 
-# One map fetch answers everybody who noticed that the map is old; then not again for this long.
-REFRESH_TIMEOUT_S = 3.0
-REFRESH_INTERVAL_S = 0.2
-FETCH_TRY_TIMEOUT_S = 1.0
-# How many nodes one refresh asks before it gives up until the next.
-FETCH_NODES_MAX = 16
-
-_GET_MAP = METHODS["/mailraft.v1.ClusterService/GetClusterMap"]
-_GET_CAPABILITIES = METHODS["/mailraft.v1.ClusterService/GetCapabilities"]
-
+Result = TypeVar("Result")
 Refresh = Callable[[], Awaitable[cluster_pb2.ClusterMap]]
 _Leader = tuple[int, str]  # of a shard, and its address
 
@@ -49,24 +45,21 @@ class Nodes:
         *,
         refresh: Refresh | None = None,
         zone: str = "",
+        seeds: Sequence[str] = (),
     ) -> None:
         self.pool = pool
         self.balancer = Balancer(cluster_map, pool.loads, zone=zone)
-        self._refresh = refresh or self._ask_nodes
+        self.table = self.balancer.table
+        self._refresh = refresh or (lambda: run_query(pool, self._policy.make_query()))
         self._refreshing: asyncio.Task[None] | None = None
-        self._refreshed_s = float("-inf")
+        self._policy = MapRefresh(self.balancer, seeds)
+        self._table_changed = asyncio.Event()
+        self.table.on_change = self._notify_table_changed
         # Calls that wait for a leader, with when they began. What looks after them: one timer a
         # leader, or the task that asks its peers.
         self._waiting: dict[_Leader, dict[Interrupt, float]] = {}
         self._watching: dict[_Leader, asyncio.TimerHandle | asyncio.Task[None]] = {}
         self.closed = False
-
-    @property
-    def table(self) -> RoutingTable:
-        return self.balancer.table
-
-    def node(self, place: Place, *, streams: bool = False) -> Node:
-        return self.pool.node(place.address, streams=streams)
 
     def metadata(self) -> Metadata:
         """What goes along with every call."""
@@ -95,7 +88,7 @@ class Nodes:
 
     def saw_epoch(self, epoch: int) -> None:
         """A reply names the epoch of its server's map: fetch it beside the work if it is newer."""
-        if epoch > self.table.epoch:
+        if epoch > self.table.topology.epoch:
             self._begin_refresh()
 
     async def install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
@@ -104,10 +97,19 @@ class Nodes:
         if addresses is not None:
             await self.pool.keep(addresses)
 
+    async def wait_for_change(self, version: int, timeout_s: float) -> None:
+        """Wait until the routing table is newer than `version`, for at most `timeout_s` seconds."""
+        if version == self.table.version:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._table_changed.wait()
+
+    def _notify_table_changed(self) -> None:
+        self._table_changed.set()
+        self._table_changed = asyncio.Event()
+
     def _begin_refresh(self) -> None:
-        now_s = self.balancer.now()
-        if self._refreshing is None and now_s - self._refreshed_s >= REFRESH_INTERVAL_S:
-            self._refreshed_s = now_s
+        if self._refreshing is None and self._policy.try_start():
             self._refreshing = asyncio.get_running_loop().create_task(self._fetch())
 
     async def _fetch(self) -> None:
@@ -120,11 +122,6 @@ class Nodes:
         finally:
             self._refreshing = None
 
-    async def _ask_nodes(self) -> cluster_pb2.ClusterMap:
-        addresses = [place.address for place in self.table.topology.cluster_places]
-        addresses.sort(key=self.balancer.loads.suspect)
-        return await fetch_map(self.pool, addresses, known_epoch=self.table.epoch)
-
     # ---- silent leaders --------------------------------------------------------------------------
 
     def led_by(self, address: str, shard: int, patience_s: float) -> Interrupt:
@@ -136,7 +133,7 @@ class Nodes:
         if watching is None:
             self._waiting[leader] = {}
             self._watch(leader, patience_s)
-        elif patience_s < REST_FIRST_S and not isinstance(watching, asyncio.Task):
+        elif patience_s < PROBE_PAUSE_FIRST_S and not isinstance(watching, asyncio.Task):
             watching.cancel()  # it may be set for a call that began later
             self._watch(leader, patience_s)
         return Interrupt(self._waiting[leader], self.balancer.now() + patience_s - SILENT_S)
@@ -159,70 +156,38 @@ class Nodes:
 
     async def _ask_who_leads(self, leader: _Leader) -> None:
         """Until another node leads, or nobody waits any more."""
-        waiting, rest_s = self._waiting[leader], REST_FIRST_S
+        waiting, probe = self._waiting[leader], LeaderProbe(self.balancer, *leader)
         while waiting:
-            await asyncio.gather(*map(self._ask_map, self.table.peers(*leader)))
-            if self.table.replaced(*leader):
+            peers, request = probe.start_round()
+            await asyncio.gather(*(self._query_peer(peer, request) for peer in peers))
+            pause_s = probe.finish_round()
+            if probe.is_replaced:
                 # Those that began later may be answered yet, if only with NOT_LEADER.
                 late_s = self.balancer.now() - SILENT_S
                 for call, began_s in waiting.items():
                     if began_s <= late_s:
-                        self.balancer.loads.lost(leader[1])
-                        call.end(silence(leader[1]))
+                        call.end(probe.abandon_attempt())
                 break
-            await asyncio.sleep(rest_s)
-            rest_s = min(2 * rest_s, REST_MAX_S)
-        self._watch(leader, REST_FIRST_S)
+            await asyncio.sleep(pause_s)
+        self._watch(leader, PROBE_PAUSE_FIRST_S)
 
-    async def _ask_map(self, address: str) -> None:
-        request = cluster_pb2.GetClusterMapRequest(known_epoch=self.table.epoch)
-        try:
-            response = await self.pool.node(address).unary(_GET_MAP, request, ASK_TIMEOUT_S, ())
+    async def _query_peer(self, address: str, request: Message) -> None:
+        # If this voter fails, another voter may still know the new leader.
+        with suppress(errors.MailraftError, WrongClusterError, ValueError):
+            response = await self.pool.node(address).unary(GET_MAP, request, PROBE_TIMEOUT_S, ())
             assert isinstance(response, cluster_pb2.GetClusterMapResponse)
             await self.install(response.map)
-        except (errors.MailraftError, WrongClusterError, ValueError):
-            return  # another may know
 
 
-async def fetch_map(
-    pool: Pool, addresses: Sequence[str], *, known_epoch: int = 0
-) -> cluster_pb2.ClusterMap:
-    """The cluster map of the first server, node or router, that has a newer one than is known; of
-    one that has not, if none has: it may be cut off from the others. Or UnavailableError.
-    """
-    newest: cluster_pb2.ClusterMap | None = None
-    failed: errors.MailraftError = errors.UnavailableError("no address to ask for the cluster map")
-    request = cluster_pb2.GetClusterMapRequest(known_epoch=known_epoch)
-    for address in addresses[:FETCH_NODES_MAX]:
-        try:
-            response = await pool.node(address).unary(_GET_MAP, request, FETCH_TRY_TIMEOUT_S, ())
-        except errors.MailraftError as error:
-            failed = error
-            continue
-        assert isinstance(response, cluster_pb2.GetClusterMapResponse)
-        if response.map.epoch > known_epoch:
-            return response.map
-        newest = newest or response.map
-    if newest is not None:
-        return newest
-    raise errors.UnavailableError(f"no server answers with the cluster map: {failed.message}")
-
-
-async def fetch_capabilities(
-    pool: Pool, addresses: Sequence[str]
-) -> cluster_pb2.GetCapabilitiesResponse:
-    """Of the first server that answers; nothing, if it will not say. Or UnavailableError."""
-    failed: errors.MailraftError = errors.UnavailableError("no address to ask")
-    for address in addresses[:FETCH_NODES_MAX]:
-        request = cluster_pb2.GetCapabilitiesRequest()
+async def run_query(pool: Pool, query: ServerQuery[Result]) -> Result:
+    """Send a query to one server after another and return its result, or raise UnavailableError."""
+    for address in query.addresses:
+        outcome: Message | errors.MailraftError
         try:
             node = pool.node(address)
-            response = await node.unary(_GET_CAPABILITIES, request, FETCH_TRY_TIMEOUT_S, ())
-        except errors.UnavailableError as error:
-            failed = error
-        except errors.MailraftError:
-            return cluster_pb2.GetCapabilitiesResponse()
-        else:
-            assert isinstance(response, cluster_pb2.GetCapabilitiesResponse)
-            return response
-    raise errors.UnavailableError(f"no server answers: {failed.message}")
+            outcome = await node.unary(query.method, query.request, FETCH_ATTEMPT_TIMEOUT_S, ())
+        except errors.MailraftError as error:
+            outcome = error
+        if query.record(outcome):
+            break
+    return query.result()

@@ -65,7 +65,14 @@ class Node:
         Raises OverloadedError or UnreachableError (not sent), LostError (fate not known), or what
         the node answers.
         """
-        with self._slot(size_bytes):
+        if (
+            self.calls_in_flight >= CALLS_PER_NODE_MAX
+            or self.bytes_in_flight + size_bytes > BYTES_PER_NODE_MAX
+        ):
+            raise errors.OverloadedError(f"{self.calls_in_flight} calls to {self.address} are open")
+        self.calls_in_flight += 1
+        self.bytes_in_flight += size_bytes
+        try:
             await self._connect(timeout_s)
             began_s, tunnel = time.monotonic(), self._tunnel
             response: Message
@@ -87,6 +94,9 @@ class Node:
             if frequent and (self._tunnel is None or self._tunnel.next_s <= began_s):
                 self._open_tunnel()
             return response
+        finally:
+            self.calls_in_flight -= 1
+            self.bytes_in_flight -= size_bytes
 
     async def stream(
         self, method: Method, request: Message, timeout_s: float | None, metadata: Metadata
@@ -140,21 +150,6 @@ class Node:
             self._tunnel = Tunnel(self._channel)
             self._tunnels.add(self._tunnel.task)
             self._tunnel.task.add_done_callback(self._tunnels.discard)
-
-    @contextmanager
-    def _slot(self, size_bytes: int) -> Iterator[None]:
-        if (
-            self.calls_in_flight >= CALLS_PER_NODE_MAX
-            or self.bytes_in_flight + size_bytes > BYTES_PER_NODE_MAX
-        ):
-            raise errors.OverloadedError(f"{self.calls_in_flight} calls to {self.address} are open")
-        self.calls_in_flight += 1
-        self.bytes_in_flight += size_bytes
-        try:
-            yield
-        finally:
-            self.calls_in_flight -= 1
-            self.bytes_in_flight -= size_bytes
 
     @contextmanager
     def _stream_slot(self) -> Iterator[None]:

@@ -44,7 +44,7 @@ async def upload(
 
     async def send(ask: Ask) -> blob_pb2.UploadBlobResponse:
         taken.rewind()
-        node = nodes.node(ask.place, streams=True)
+        node = nodes.pool.node(ask.place.address, streams=True)
         timeout_s = None if deadline_s is None else ask.timeout_s
         try:
             return await _carry(nodes, node, header, taken, timeout_s)
@@ -94,7 +94,9 @@ class _Chunks:
             self._at += 1
             return self._kept[self._at - 1]
         try:
-            chunk = await asyncio.wait_for(anext(self._chunks), CHUNK_TIMEOUT_S)
+            # asyncio.wait_for is avoided because it can lose a cancellation in Python 3.11.
+            async with asyncio.timeout(CHUNK_TIMEOUT_S):
+                chunk = await anext(self._chunks)
         except StopAsyncIteration:
             return None
         except TimeoutError:
@@ -126,7 +128,8 @@ async def _carry(
         try:
             await call.write(header)
             while not call.done() and (chunk := await taken.next()) is not None:
-                await asyncio.wait_for(call.write(chunk), CHUNK_TIMEOUT_S)
+                async with asyncio.timeout(CHUNK_TIMEOUT_S):
+                    await call.write(chunk)
             if not call.done():
                 await call.done_writing()
         except (asyncio.InvalidStateError, grpc.aio.AioRpcError):

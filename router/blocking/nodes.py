@@ -1,126 +1,132 @@
-"""The nodes of a cluster as threads and greenlets reach them: carries out what a Call says
-(mailraft.router.core.call).
-"""
+"""The blocking client's connections to the nodes, and its copy of the cluster map."""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 import grpc
 
-from mailraft.client.settings import CLOSED, Settings
 from mailraft.router.core.attempts import Target
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.call import (
-    ASK_TIMEOUT_S,
-    REST_FIRST_S,
-    Ask,
-    Call,
-    FetchMap,
-    Wait,
-    silence,
-)
+from mailraft.router.core.call import Ask, Call
+from mailraft.router.core.failures import CLIENT_CLOSED
+from mailraft.router.core.leader_probe import PROBE_PAUSE_FIRST_S, PROBE_TIMEOUT_S, LeaderProbe
 from mailraft.router.core.loads import Loads
-from mailraft.router.core.methods import METHODS, Method
+from mailraft.router.core.map_refresh import (
+    FETCH_ATTEMPT_TIMEOUT_S,
+    GET_MAP,
+    REFRESH_TIMEOUT_S,
+    CapabilitiesQuery,
+    MapQuery,
+    MapRefresh,
+    ServerQuery,
+)
+from mailraft.router.core.methods import Method
 from mailraft.router.core.stand_in import stand_in_map
-from mailraft.router.core.table import WrongClusterError
+from mailraft.router.core.table import Topology, WrongClusterError
 from mailraft.v1 import cluster_pb2
-from mailraft.wire import bodies, credentials, errors, feature_levels, tracing
+from mailraft.wire import credentials as wire_credentials
+from mailraft.wire import errors, tracing
 from mailraft.wire.greeting import greet_all
 from mailraft.wire.metadata import EPOCH_KEY
 
-MAP_TRY_TIMEOUT_S = 1.0
-_GET_MAP = METHODS["/mailraft.v1.ClusterService/GetClusterMap"]
-_GET_CAPABILITIES = METHODS["/mailraft.v1.ClusterService/GetCapabilities"]
-
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 
 
-class Nodes:
-    """Usable from several threads. Without `settings.direct` only the targets are known."""
+class BlockingClusterView:
+    """The gRPC channels and the cluster map of one blocking client. This class is thread-safe.
 
-    def __init__(self, settings: Settings) -> None:
-        self._settings = settings
+    If `direct` is False, the client knows only `targets`, which are routers that forward its calls.
+    """
+
+    def __init__(
+        self,
+        targets: tuple[str, ...],
+        credentials: wire_credentials.AnyCredentials,
+        *,
+        zone: str = "",
+        direct: bool = True,
+    ) -> None:
+        self._targets, self._credentials = targets, credentials
+        self._zone, self._direct = zone, direct
         self._loads = Loads(time.monotonic)
         self._lock = threading.Lock()
         self._map_lock = threading.Lock()
+        self._refresh_lock = threading.Lock()
         self._channels: dict[tuple[str, bool], grpc.Channel] = {}
         self._callables: dict[tuple[str, str], Any] = {}
         self._balancer: Balancer | None = None
-        self._asked_s: dict[tuple[int, str], float] = {}  # who leads in place of a silent leader
+        self._map_refresh: MapRefresh | None = None
+        # The key is a shard and its leader's address. A probe lives while a call waits for it.
+        self._probes: WeakValueDictionary[tuple[int, str], LeaderProbe] = WeakValueDictionary()
         self._closed = False
 
     @property
     def balancer(self) -> Balancer:
-        """With the cluster map, fetched when it is first asked for; without `direct` made up."""
+        """The load balancer. The first access fetches the cluster map."""
         if self._balancer is None:
             with self._map_lock:
                 if self._balancer is None:
-                    cluster_map = self._first_map()
-                    self._balancer = Balancer(cluster_map, self._loads, zone=self._settings.zone)
+                    balancer = Balancer(self._fetch_first_map(), self._loads, zone=self._zone)
+                    if self._direct:
+                        self._map_refresh = MapRefresh(balancer, self._targets)
+                    self._balancer = balancer
         return self._balancer
 
     @property
-    def dictionary(self) -> int:
-        """What all servers can open; none before the first call."""
-        if self._balancer is None:
-            return bodies.NO_DICTIONARY
-        return self._balancer.table.topology.dictionary
+    def known_topology(self) -> Topology | None:
+        """The current topology, or None if the cluster map has not been fetched yet."""
+        return None if self._balancer is None else self._balancer.table.topology
 
-    @property
-    def feature_level(self) -> int:
-        """The cluster's feature level; the first one while the cluster map is not known."""
-        if self._balancer is None:
-            return feature_levels.FIRST
-        return self._balancer.table.topology.feature_level
-
-    def run(self, call: Call, send: Callable[[Ask], Answer]) -> Answer:
-        """The answer to a call, after as many tries as it takes. `send` is one try."""
-        while True:
-            match call.next():
-                case Ask() as ask:
-                    try:
-                        answer = send(ask)
-                    except errors.MailraftError as error:
-                        call.failed(error)
-                    else:
-                        call.answered()
-                        return answer
-                case Wait(pause_s):
-                    time.sleep(pause_s)
-                case FetchMap():
-                    self._refresh()
-
-    def unary(self, call: Call, ask: Ask, method: Method, request: Any) -> Any:
-        """One try of a unary call: its reply. Raises MailraftError."""
-        if ask.patience_s is None:
-            sampled = call.hedged is not None
-            with self._loads.measured(ask.place.address, sampled=sampled):
-                return self._ask(ask.place.address, method, request, ask.timeout_s)
+    def send_attempt(self, call: Call, attempt: Ask, method: Method, request: Any) -> Any:
+        """Send one attempt of a unary call and return the response, or raise MailraftError."""
+        if attempt.patience_s is None:
+            address = attempt.place.address
+            with self._loads.measured(address, sampled=call.hedged is not None):
+                return self._call_unary(address, method, request, attempt.timeout_s)
         if call.goal.target is Target.LEADER:
-            return self._ask_leader(call.goal.shard, ask, method, request)
-        return self._ask_two(call, ask, method, request)
+            return self._send_to_leader(call.goal.shard, attempt, method, request)
+        return self._send_hedged(call, attempt, method, request)
 
-    def open(self, address: str, method: Method, request: Any, timeout_s: float | None) -> Any:
-        """The stream of a call's parts, which raises grpc.RpcError; or the reply to a stream. A
-        request of many parts is an iterator of them.
+    def invoke(self, address: str, method: Method, request: Any, timeout_s: float | None) -> Any:
+        """Invoke a gRPC method and return its response, or the iterator of a response stream.
+
+        For a client-streaming method, `request` is an iterator. Failures raise grpc.RpcError.
         """
-        return self._callable(address, method)(
-            request, timeout=timeout_s, metadata=self._metadata()
+        return self._get_callable(address, method)(
+            request, timeout=timeout_s, metadata=self._make_metadata()
         )
 
-    def failure(self, address: str, error: grpc.RpcError) -> errors.MailraftError:
-        """What a failed try means."""
+    def classify_failure(self, address: str, error: grpc.RpcError) -> errors.MailraftError:
+        """Convert the gRPC error of an attempt to a MailraftError and update the node's health."""
         if self._closed:
-            return errors.FailedPreconditionError(CLOSED)
+            return errors.FailedPreconditionError(CLIENT_CLOSED)
         return self._loads.failure(address, errors.from_rpc_error(error))
 
+    def refresh_map(self, timeout_s: float = REFRESH_TIMEOUT_S) -> None:
+        """Install a newer cluster map if a server has one; otherwise keep the current map.
+
+        A thread that calls this during another thread's refresh waits for that refresh.
+        """
+        refresh, timeout_s = self._map_refresh, min(timeout_s, REFRESH_TIMEOUT_S)
+        end_s = time.monotonic() + timeout_s
+        if refresh is None or not self._refresh_lock.acquire(timeout=timeout_s):
+            return
+        try:
+            if refresh.try_start():
+                with suppress(errors.UnavailableError):
+                    self._install(self._run_query(refresh.make_query(), end_s))
+        finally:
+            self._refresh_lock.release()
+
     def close(self) -> None:
-        """Ends all calls and connections."""
+        """Cancel all calls and close all connections."""
         with self._lock:
             self._closed = True
             channels = list(self._channels.values())
@@ -129,216 +135,178 @@ class Nodes:
         for channel in channels:
             channel.close()
 
-    # ---- while an answer is waited for -----------------------------------------------------------
+    # ---- waiting for a response ------------------------------------------------------------------
 
-    def _ask(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
+    def _call_unary(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         try:
-            reply = self.open(address, method, request, timeout_s)
+            response = self.invoke(address, method, request, timeout_s)
         except grpc.RpcError as error:
-            raise self.failure(address, error) from None
+            raise self.classify_failure(address, error) from None
         self._loads.answered(address)
-        return reply
+        return response
 
-    def _begin(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
-        """A unary call as a grpc.Future, which may be left before it ends."""
-        return self._callable(address, method).future(
-            request, timeout=timeout_s, metadata=self._metadata()
+    def _start_unary(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
+        """Start a unary call and return its grpc.Future, which the caller can cancel."""
+        return self._get_callable(address, method).future(
+            request, timeout=timeout_s, metadata=self._make_metadata()
         )
 
-    def _reply(self, address: str, call: Any, timeout_s: float | None = None) -> Any:
-        """The reply to what was begun; raises grpc.FutureTimeoutError, MailraftError."""
+    def _wait_for_response(self, address: str, future: Any, timeout_s: float | None = None) -> Any:
+        """Return the response of a started call, or raise FutureTimeoutError or MailraftError."""
         try:
-            reply = call.result(timeout=timeout_s)
+            response = future.result(timeout=timeout_s)
         except grpc.RpcError as error:
-            raise self.failure(address, error) from None
+            raise self.classify_failure(address, error) from None
         self._loads.answered(address)
-        return reply
+        return response
 
-    def _ask_leader(self, shard: int, ask: Ask, method: Method, request: Any) -> Any:
-        """The reply of a leader; NoAnswerError once it is silent and another node leads."""
-        address, patience_s = ask.place.address, ask.patience_s
-        call = self._begin(address, method, request, ask.timeout_s)
+    def _send_to_leader(self, shard: int, attempt: Ask, method: Method, request: Any) -> Any:
+        """Return the leader's response, or fail the attempt once a silent leader is replaced."""
+        address, wait_s = attempt.place.address, attempt.patience_s
+        future = self._start_unary(address, method, request, attempt.timeout_s)
         try:
             while True:
                 try:
-                    return self._reply(address, call, patience_s)
+                    return self._wait_for_response(address, future, wait_s)
                 except grpc.FutureTimeoutError:
-                    patience_s = REST_FIRST_S
-                if self._is_replaced(shard, address):
-                    self._loads.lost(address)
-                    raise silence(address)
+                    wait_s = PROBE_PAUSE_FIRST_S
+                probe = self._probe_leader(shard, address)
+                if probe.is_replaced:
+                    raise probe.abandon_attempt()
         finally:
-            call.cancel()
+            future.cancel()
 
-    def _is_replaced(self, shard: int, leader: str) -> bool:
-        """Asks who leads, once for all threads that wait for the same."""
-        table, now_s = self.balancer.table, time.monotonic()
+    def _probe_leader(self, shard: int, address: str) -> LeaderProbe:
+        """Return the probe of a silent leader, after running its next round if that is due."""
         with self._lock:
-            ours = now_s >= self._asked_s.get((shard, leader), 0.0)
-            if ours:
-                self._asked_s[shard, leader] = now_s + ASK_TIMEOUT_S
-        if ours:
-            request = cluster_pb2.GetClusterMapRequest(known_epoch=table.epoch)
-            asked = [
-                self._begin(address, _GET_MAP, request, ASK_TIMEOUT_S)
-                for address in table.peers(shard, leader)
-            ]
-            for each in asked:
-                try:
-                    self._install(each.result().map)
-                except (grpc.RpcError, grpc.FutureCancelledError):
-                    continue  # another may know
-        return table.replaced(shard, leader)
+            probe = self._probes.setdefault(
+                (shard, address), LeaderProbe(self.balancer, shard, address)
+            )
+            if not probe.is_round_due:
+                return probe
+            peers, request = probe.start_round()
+        try:
+            futures = [self._start_unary(peer, GET_MAP, request, PROBE_TIMEOUT_S) for peer in peers]
+            for future in futures:
+                # If this voter fails, another voter may still know the new leader.
+                with suppress(grpc.RpcError, grpc.FutureCancelledError):
+                    self._install(future.result().map)
+        finally:
+            probe.finish_round()
+        return probe
 
-    def _ask_two(self, call: Call, first: Ask, method: Method, request: Any) -> Any:
-        """The first reply of a replica or, once it takes long, of a second one as well. Raises the
-        error of the first when both have failed.
+    def _send_hedged(self, call: Call, first: Ask, method: Method, request: Any) -> Any:
+        """Send a read, send it to a second replica if it is slow, and return the first response.
+
+        If both replicas fail, the error of the first replica is raised.
         """
-        one_is_done = threading.Event()
-        asked: list[_Asked] = []
+        any_done = threading.Event()
+        reads: list[_HedgedRead] = []
 
-        def begin(ask: Ask) -> None:
-            address = ask.place.address
-            begun = self._begin(address, method, request, ask.timeout_s)
-            asked.append(_Asked(address, begun, self._loads.began(address)))
-            begun.add_done_callback(lambda _: one_is_done.set())
+        def start(attempt: Ask) -> None:
+            address = attempt.place.address
+            future = self._start_unary(address, method, request, attempt.timeout_s)
+            reads.append(_HedgedRead(address, future, self._loads.began(address)))
+            future.add_done_callback(lambda _: any_done.set())
 
         try:
-            begin(first)
-            if not one_is_done.wait(first.patience_s):
+            start(first)
+            if not any_done.wait(first.patience_s):
                 second = call.second()
                 if second is not None:
-                    begin(second)
-            waiting = list(asked)
-            while waiting:
-                one_is_done.wait()  # each has its deadline
-                one_is_done.clear()
-                for each in [each for each in waiting if each.call.done()]:
-                    waiting.remove(each)
+                    start(second)
+            pending = list(reads)
+            while pending:
+                any_done.wait()  # No timeout is needed, because each read has a deadline.
+                any_done.clear()
+                for read in [read for read in pending if read.future.done()]:
+                    pending.remove(read)
                     try:
-                        reply = self._reply(each.address, each.call)
+                        response = self._wait_for_response(read.address, read.future)
                     except errors.MailraftError as error:
-                        each.error = error
+                        read.error = error
                     else:
-                        each.answered = True
-                        self.balancer.hedging.won += each is not asked[0]
-                        return reply
-            assert asked[0].error is not None
-            raise asked[0].error
+                        read.succeeded = True
+                        self.balancer.hedging.won += read is not reads[0]
+                        return response
+            assert reads[0].error is not None
+            raise reads[0].error
         finally:
-            for each in asked:
-                each.call.cancel()
+            for read in reads:
+                read.future.cancel()
                 self._loads.ended(
-                    each.address,
-                    each.began_s,
+                    read.address,
+                    read.started_s,
                     sampled=True,
-                    error=each.error,
-                    answered=each.answered,
+                    error=read.error,
+                    answered=read.succeeded,
                 )
 
-    # ---- channels and the map --------------------------------------------------------------------
+    # ---- channels and the cluster map ------------------------------------------------------------
 
-    def _callable(self, address: str, method: Method) -> Any:
+    def _get_callable(self, address: str, method: Method) -> Any:
         with self._lock:
             if self._closed:
-                raise errors.FailedPreconditionError(CLOSED)
-            found = self._callables.get((address, method.path))
-            if found is None:
-                # Streams have a connection of their own, as in mailraft.router.aio.pool.
+                raise errors.FailedPreconditionError(CLIENT_CLOSED)
+            stub = self._callables.get((address, method.path))
+            if stub is None:
+                # Streams use a separate connection, as they do in mailraft.router.aio.pool.
                 streams = method.kind != "unary_unary"
                 channel = self._channels.get((address, streams))
                 if channel is None:
-                    options = credentials.OWN_CONNECTION if streams else ()
-                    secrets = self._settings.credentials
-                    channel = credentials.open_sync_channel(address, secrets, options)
+                    options = wire_credentials.OWN_CONNECTION if streams else ()
+                    channel = wire_credentials.open_sync_channel(
+                        address, self._credentials, options
+                    )
                     self._channels[address, streams] = channel
-                found = self._callables[address, method.path] = getattr(channel, method.kind)(
+                stub = self._callables[address, method.path] = getattr(channel, method.kind)(
                     method.path,
                     request_serializer=method.request.SerializeToString,
                     response_deserializer=method.response.FromString,
                 )
-            return found
+            return stub
 
-    def _metadata(self) -> Sequence[tuple[str, str]]:
+    def _make_metadata(self) -> Sequence[tuple[str, str]]:
         balancer = self._balancer
         epoch = 0 if balancer is None else balancer.table.epoch
         return (*(((EPOCH_KEY, str(epoch)),) if epoch else ()), *tracing.metadata())
 
     def _install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
-        """Take a map if it is newer, and its leader hints; one of another cluster never."""
-        with self._map_lock:
-            try:
-                self.balancer.install(cluster_map)
-            except (WrongClusterError, ValueError):
-                return
+        """Install a newer cluster map and any leader hints. Ignore an invalid or foreign map."""
+        with self._map_lock, suppress(WrongClusterError, ValueError):
+            self.balancer.install(cluster_map)
 
-    def _refresh(self) -> None:
-        if not self._settings.direct:
-            return
-        table = self.balancer.table
-        known = [place.address for place in table.topology.cluster_places]
-        addresses = dict.fromkeys((*known, *self._settings.targets))
+    def _fetch_first_map(self) -> cluster_pb2.ClusterMap:
         try:
-            self._install(self._fetch_map(addresses, table.epoch))
+            if self._direct:
+                return self._run_query(MapQuery(self._targets))
+            return stand_in_map(self._targets, self._run_query(CapabilitiesQuery(self._targets)))
         except errors.UnavailableError:
-            return  # the old one is all there is
-
-    def _first_map(self) -> cluster_pb2.ClusterMap:
-        targets = self._settings.targets
-        try:
-            if self._settings.direct:
-                return self._fetch_map(targets)
-            return stand_in_map(targets, self._fetch_capabilities(targets))
-        except errors.UnavailableError:
-            greet_all(targets, self._settings.credentials)
+            greet_all(self._targets, self._credentials)
             raise
 
-    def _fetch_capabilities(
-        self, addresses: Iterable[str]
-    ) -> cluster_pb2.GetCapabilitiesResponse | None:
-        """As mailraft.router.aio.nodes.fetch_capabilities."""
-        failed = "no address"
-        for address in addresses:
-            request = cluster_pb2.GetCapabilitiesRequest()
+    def _run_query(self, query: ServerQuery[Result], end_s: float | None = None) -> Result:
+        """Query one server after another. No further server is queried after `end_s`."""
+        for address in query.addresses:
             try:
-                reply = self._ask(address, _GET_CAPABILITIES, request, MAP_TRY_TIMEOUT_S)
+                outcome = self._call_unary(
+                    address, query.method, query.request, FETCH_ATTEMPT_TIMEOUT_S
+                )
             except errors.FailedPreconditionError:
-                raise  # closed
-            except errors.UnavailableError as error:
-                failed = error.message
-            except errors.MailraftError:
-                return None
-            else:
-                assert isinstance(reply, cluster_pb2.GetCapabilitiesResponse)
-                return reply
-        raise errors.UnavailableError(f"no server answers: {failed}")
-
-    def _fetch_map(self, addresses: Iterable[str], known_epoch: int = 0) -> cluster_pb2.ClusterMap:
-        """As mailraft.router.aio.nodes.fetch_map."""
-        newest: cluster_pb2.ClusterMap | None = None
-        failed = "no address"
-        for address in addresses:
-            request = cluster_pb2.GetClusterMapRequest()
-            try:
-                reply = self._ask(address, _GET_MAP, request, MAP_TRY_TIMEOUT_S)
-            except errors.FailedPreconditionError:
-                raise  # closed
+                raise  # The client is closed.
             except errors.MailraftError as error:
-                failed = error.message
-            else:
-                assert isinstance(reply, cluster_pb2.GetClusterMapResponse)
-                if reply.map.epoch > known_epoch:
-                    return reply.map
-                newest = newest or reply.map
-        if newest is not None:
-            return newest
-        raise errors.UnavailableError(f"no server answers with the cluster map: {failed}")
+                outcome = error
+            if query.record(outcome) or (end_s is not None and time.monotonic() >= end_s):
+                break
+        return query.result()
 
 
 @dataclass(slots=True)
-class _Asked:
+class _HedgedRead:
+    """One of the two concurrent attempts of a hedged read."""
+
     address: str
-    call: Any
-    began_s: float
-    answered: bool = False
+    future: Any
+    started_s: float
+    succeeded: bool = False
     error: errors.MailraftError | None = None

@@ -1,7 +1,7 @@
 """One request on its way to the node that answers it: what to do next.
 
 A Call does no I/O. A driver does what it says and reports the outcome. There are two: for asyncio
-(mailraft.router.aio.dispatch), and for threads and greenlets (mailraft.router.blocking.nodes).
+(mailraft.router.aio.dispatch), and for threads and greenlets (mailraft.router.blocking.dispatch).
 
     call = Call(balancer, goal, end_s)
     while True:
@@ -16,9 +16,8 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import NamedTuple
 
-from mailraft.router.core.attempts import Attempts, Goal, Target
+from mailraft.router.core.attempts import Attempts, Goal, Target, try_timeout_s
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.failures import NoAnswerError
 from mailraft.router.core.table import Place
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
@@ -26,11 +25,6 @@ from mailraft.wire import errors
 # A leader is silent after this: longer than a commit takes, not than an election. Followers hold
 # one after 0.4 s without a beat, so it is over long before a call's time is.
 SILENT_S = 0.4
-# Its peers are asked who leads, once for all calls that wait for it; then again after a rest that
-# doubles, since it may be only slow.
-ASK_TIMEOUT_S = 0.3
-REST_FIRST_S = 0.1
-REST_MAX_S = 1.0
 
 
 class Ask(NamedTuple):
@@ -168,6 +162,18 @@ def patience_s(balancer: Balancer, goal: Goal, hedged: Hashable) -> float | None
     return None if hedged is None else balancer.hedging.after_s(hedged)
 
 
-def silence(address: str) -> NoAnswerError:
-    """How a try ends at a leader that is silent and was replaced."""
-    return NoAnswerError(f"{address} is silent, and does not lead any more")
+def plan_first_attempt(
+    balancer: Balancer, goal: Goal, remaining_s: float, hedged: Hashable
+) -> Ask | None:
+    """Return the first step that a new RoutedCall would take, without creating the call.
+
+    Return None if the choice is not trivial: the leader is unknown, or a node has failed recently.
+    """
+    place = balancer.first(goal)
+    if place is None:
+        return None
+    timeout_s = remaining_s if remaining_s > 0 else 0.0
+    if not goal.whole_time:
+        timeout_s = min(timeout_s, try_timeout_s(goal, balancer.retries, timeout_s))
+    # The generated constructor of a NamedTuple is a Python function, and this runs for every call.
+    return tuple.__new__(Ask, (place, timeout_s, patience_s(balancer, goal, hedged)))

@@ -11,6 +11,8 @@ from mailraft.wire import errors
 # a stream that the other end has closed.
 _BROKEN_CONNECTION = ("Stream removed", "RST_STREAM", "Internal error from Core")
 
+CLIENT_CLOSED = "this client is closed"
+
 
 class UnreachableError(errors.UnavailableError):
     """No connection: the request was not sent."""

@@ -116,13 +116,11 @@ def _options_of(kind: Any) -> str:
     return next((name for name in ("read_options", "write_options") if name in fields), "")
 
 
-def patience_of(goal: Goal, timeout_s: float) -> int | None:
+def patience_of(timeout_s: float) -> int:
     """How long a call waits for replicas, if one is away: until its time is over. Those that have
     about as long (PATIENCE_FACTOR) may travel together, else a receipt came too late for one of
     them. None: it is answered as soon as it is done.
     """
-    if not goal.whole_time:
-        return None
     return round(math.log(max(timeout_s, 0.001), PATIENCE_FACTOR))
 
 

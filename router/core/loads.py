@@ -93,7 +93,7 @@ class Loads:
     def began(self, address: str) -> float:
         """A try begins; when, to be handed to `ended`."""
         with self._lock:
-            self._load(address).open += 1
+            (self._loads.get(address) or self._load(address)).open += 1
         return self._now()
 
     def ended(
@@ -129,13 +129,9 @@ class Loads:
                 if least_s > known_s:
                     load.takes_s, load.known_s = least_s, now_s
 
-    def measured(
-        self, address: str, *, sampled: bool, began_s: float | None = None
-    ) -> AbstractContextManager[None]:
-        """Around a try; with began_s, around the rest of one that `began` then."""
-        return _Measured(
-            self, address, sampled, self.began(address) if began_s is None else began_s
-        )
+    def measured(self, address: str, *, sampled: bool) -> AbstractContextManager[None]:
+        """Around a try."""
+        return _Measured(self, address, sampled, self.began(address))
 
     def cost(self, address: str) -> float:
         """Seconds of waiting that one more call there stands for."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator
+from collections.abc import Iterator
 
 from google.protobuf.message import Message
 
@@ -32,14 +32,13 @@ def answer(
     return None
 
 
-async def watch(
+def generate_updates(
     table: RoutingTable, request: cluster_pb2.WatchClusterMapRequest
-) -> AsyncIterator[cluster_pb2.WatchClusterMapResponse]:
+) -> Iterator[cluster_pb2.WatchClusterMapResponse]:
     """The map now and with each new epoch, leaders as they change, else a heartbeat. Never ends."""
     sent: dict[int, tuple[int, int]] = {}
     epoch = request.known_epoch
     while True:
-        version = table.version
         update = cluster_pb2.WatchClusterMapResponse(epoch=table.epoch)
         if table.epoch != epoch:
             epoch = table.epoch
@@ -50,7 +49,6 @@ async def watch(
                 sent[hint.shard] = leader
                 update.leaders.append(hint)
         yield update
-        await table.wait_change(version, HEARTBEAT_S)
 
 
 def map_since(table: RoutingTable, known_epoch: int) -> cluster_pb2.ClusterMap:

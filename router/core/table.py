@@ -6,9 +6,8 @@ hints, of which the one with the higher term wins.
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from mailraft.v1 import cluster_pb2, error_pb2
@@ -116,7 +115,7 @@ class RoutingTable:
         self.topology = Topology(cluster_map)
         self._leaders: dict[int, Leader] = {}
         self._version = 0
-        self._changed = asyncio.Event()
+        self.on_change: Callable[[], None] = lambda: None  # This is called when `version` rises.
         self._take_hints(cluster_map)
 
     @property
@@ -230,15 +229,6 @@ class RoutingTable:
             address=detail.leader_address,
         )
 
-    async def wait_change(self, version: int, timeout_s: float) -> None:
-        """Return when `version` is not the newest any more, or the time is over."""
-        if version != self._version:
-            return
-        try:
-            await asyncio.wait_for(self._changed.wait(), timeout_s)
-        except TimeoutError:
-            return
-
     def _place(self, shard: int, node_id: int, replica_id: int, address: str) -> Place | None:
         for place in self.topology.places(shard):
             if replica_id and place.replica_id == replica_id:
@@ -267,5 +257,4 @@ class RoutingTable:
 
     def _bump(self) -> None:
         self._version += 1
-        self._changed.set()
-        self._changed = asyncio.Event()
+        self.on_change()

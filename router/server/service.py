@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import grpc
 from google.protobuf.message import Message
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 from prometheus_client import CollectorRegistry
 
@@ -22,7 +23,6 @@ from mailraft.router.aio.nodes import Refresh
 from mailraft.router.aio.uploads import upload
 from mailraft.router.aio.watch import Watches
 from mailraft.router.core.methods import METHODS, SERVICES, Method, Route, account_of
-from mailraft.router.server.health import HEALTH_SERVICE, Health
 from mailraft.v1 import blob_pb2, change_pb2, cluster_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire import errors, metadata
@@ -46,6 +46,28 @@ Response = TypeVar("Response")
 Context = Any  # grpc.aio.ServicerContext, generic only in its stubs
 
 
+class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc]
+    """The standard gRPC health service, with Watch streams that end when the router stops.
+
+    The standard Watch never ends, so a watcher would delay the shutdown by the whole grace period.
+    """
+
+    def __init__(self, stopping: asyncio.Event) -> None:
+        super().__init__()
+        self._stopping = stopping
+
+    async def Watch(self, request: health_pb2.HealthCheckRequest, context: Context) -> None:
+        watch = asyncio.ensure_future(super().Watch(request, context))
+        stop = asyncio.ensure_future(self._stopping.wait())
+        try:
+            await asyncio.wait((watch, stop), return_when=asyncio.FIRST_COMPLETED)
+            if watch.done():
+                watch.result()
+        finally:
+            watch.cancel()
+            stop.cancel()
+
+
 class RouterServer:
     """A running router."""
 
@@ -54,13 +76,13 @@ class RouterServer:
         server: grpc.aio.Server,
         port: int,
         dispatcher: Dispatcher,
-        health: Health,
+        servicer: _HealthServicer,
         stopping: asyncio.Event,
     ) -> None:
         self.port = port
         self.dispatcher = dispatcher
         self._server = server
-        self._health, self._stopping = health, stopping
+        self._health, self._stopping = servicer, stopping
         self._following = asyncio.create_task(follow(dispatcher.nodes))
 
     def checks(self) -> Mapping[str, str]:
@@ -79,7 +101,7 @@ class RouterServer:
 
         Streams without an end get SHUTTING_DOWN; their callers go on at another router.
         """
-        self._health.not_serving()
+        await self._health.enter_graceful_shutdown()
         await asyncio.sleep(drain_s)
         self._stopping.set()
         self._following.cancel()
@@ -129,15 +151,19 @@ async def serve(
         options=wire_credentials.server_options(connections_max),
         interceptors=[interceptor],
     )
-    health, stopping = Health(SERVICES), asyncio.Event()
+    stopping = asyncio.Event()
+    servicer = _HealthServicer(stopping)
+    for service in SERVICES:
+        await servicer.set(service, health_pb2.HealthCheckResponse.SERVING)
+    health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
     served = handlers(dispatcher, stopping)
-    server.add_generic_rpc_handlers((*served, tunnel.handler(served, stopping), health.handler()))
+    server.add_generic_rpc_handlers((*served, tunnel.handler(served, stopping)))
     reflection.enable_server_reflection(
-        (*SERVICES, tunnel.SERVICE, HEALTH_SERVICE, reflection.SERVICE_NAME), server
+        (*SERVICES, tunnel.SERVICE, health.SERVICE_NAME, reflection.SERVICE_NAME), server
     )
     port = wire_credentials.add_port(server, address, credentials)
     await server.start()
-    return RouterServer(server, port, dispatcher, health, stopping)
+    return RouterServer(server, port, dispatcher, servicer, stopping)
 
 
 def handlers(

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import itertools
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from typing import Any, Protocol, TypeVar
 
@@ -145,9 +146,9 @@ class GrpcDriver:
         to = tuple(dataclasses.replace(one, account=self.name(one.account)) for one in call.to)
         delivery = delivery_of(dataclasses.replace(call, to=to), request_id)
         client = self._client
-        result = await client._transport.deliver(
-            delivery, write_options({}, {}), client._deadline_s({})
-        )
+        end_s = time.monotonic() + client._deadline_s({})
+        dispatcher = await client._transport.connect(end_s)
+        result = await dispatcher.deliver(delivery, write_options({}, {}), end_s)
         receipt = receipt_of(delivery, result)
         for each in receipt.recipients:
             client.session.observe(each.account_id, each.state)

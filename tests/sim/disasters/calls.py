@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import nullcontext
 from typing import Any, NoReturn, cast
 
 import grpc
@@ -39,8 +40,10 @@ class Client(AsyncClient):
 
 class _Transport:
     dictionary = bodies.NO_DICTIONARY
+    abort_on_close = trace = nullcontext
 
     def __init__(self, cluster: Cluster, before: Before) -> None:
+        self.dispatcher = self
         self._shards, self._before = cluster, before
         self._methods: dict[str, tuple[MethodDescriptor, Handler]] = {
             method.input_type.full_name: (method, service.handlers[method.name])
@@ -51,7 +54,7 @@ class _Transport:
             if not (method.client_streaming or method.server_streaming)
         }
 
-    async def unary(self, request: Any, _deadline_s: float) -> Any:
+    async def unary(self, _method: object, request: Any, _deadline_s: float) -> Any:
         await self._before()
         method, handle = self._methods[request.DESCRIPTOR.full_name]
         # All is done at once here: what is not done by now will not be in time.
@@ -72,7 +75,7 @@ class _Transport:
         request = delivery_pb2.DeliverMessagesRequest(
             deliveries=[delivery], write_options=write_options
         )
-        reply: delivery_pb2.DeliverMessagesResponse = await self.unary(request, deadline_s)
+        reply: delivery_pb2.DeliverMessagesResponse = await self.unary(None, request, deadline_s)
         return reply.results[0]
 
 

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(120), py
 def tunnels_to(node: int, load: Load) -> bool:
     """Whether calls go there through a tunnel, which its death will break."""
     for client in load._clients:
-        if dispatcher := client._transport.dispatcher():
+        if dispatcher := client._transport.dispatcher:
             address = dispatcher.table.topology.nodes[node].address
             tunnel = dispatcher.nodes.pool.node(address)._tunnel
             if tunnel is not None and tunnel.takes(0):

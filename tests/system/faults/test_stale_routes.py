@@ -14,6 +14,7 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import Operator
 from mailraft.router.aio.dispatch import Dispatcher
+from mailraft.router.core.methods import method_of
 from mailraft.v1 import common_pb2, message_service_pb2
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
@@ -59,7 +60,8 @@ async def test_a_map_of_before_a_move(four: LocalCluster) -> None:
                         read_options=common_pb2.ReadOptions(consistency=level),
                     )
                     before = sum(dispatcher.nodes.balancer.retries.reasons.values())
-                    page = await dispatcher.ask(request, message_service_pb2.ListMessagesResponse)
+                    page = await dispatcher.unary(method_of(request), request)
+                    assert isinstance(page, message_service_pb2.ListMessagesResponse)
                     assert page.total_messages == 1
                     hops = sum(dispatcher.nodes.balancer.retries.reasons.values()) - before
                     calls, hops_max = calls + 1, max(hops_max, hops)

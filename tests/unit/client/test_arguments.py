@@ -94,7 +94,7 @@ def test_a_mailbox_by_its_role_wherever_one_is_named(monkeypatch: pytest.MonkeyP
         return message_service_pb2.MoveMessagesResponse()
 
     mail = Client("127.0.0.1:1", insecure=True)
-    monkeypatch.setattr(mail._transport, "unary", unary)
+    monkeypatch.setattr(mail, "_send", unary)
     mail.move_messages("alice", ["M1"], MailboxRole.ARCHIVE, source="INBOX")
     mail.move_messages("alice", ["M1"], "INBOX", source=MailboxRole.ARCHIVE)
     first, _, second = asked

@@ -75,9 +75,13 @@ class Losing:
         self.commands = 0
         self.lose: int | None = None
         self.refused = False  # instead: nothing is done
-        transport: Any = mail._transport
-        for name in ("unary", "deliver", "upload"):
-            setattr(transport, name, self._losing(getattr(transport, name), name))
+        transport = mail._transport
+        for owner, attribute, name in (
+            (mail, "_send", "unary"),
+            (transport.dispatcher, "deliver", "deliver"),
+            (transport, "upload", "upload"),
+        ):
+            setattr(owner, attribute, self._losing(getattr(owner, attribute), name))
 
     def _losing(self, call: Callable[..., Any], name: str) -> Callable[..., Any]:
         def answer(request: Any, *args: Any) -> Any:

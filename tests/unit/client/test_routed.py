@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import closing
 from typing import Any
 
@@ -10,10 +11,10 @@ import pytest
 from tests.unit.router.fakes import FakeCluster, delivery_to, fake_cluster
 
 from mailraft.client import AsyncClient, Client
-from mailraft.client.settings import Settings
-from mailraft.client.sync.transport import Transport
+from mailraft.router.blocking.dispatch import BlockingDispatcher
 from mailraft.router.core.call import SILENT_S
 from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2, error_pb2
+from mailraft.wire.credentials import Insecure
 
 QUORUM_UNAVAILABLE = error_pb2.ERROR_REASON_QUORUM_UNAVAILABLE
 COMMIT_UNKNOWN = error_pb2.ERROR_REASON_COMMIT_UNKNOWN
@@ -73,12 +74,12 @@ async def deliver(
     targets: list[str], direct: bool, deadline_s: float, *accounts: str
 ) -> list[delivery_pb2.RecipientResult]:
     """By the blocking client."""
-    settings = Settings.of(targets, None, "client", True, 10.0, direct)
 
     def run() -> list[delivery_pb2.RecipientResult]:
-        with closing(Transport(settings)) as transport:
-            options = common_pb2.WriteOptions()
-            return list(transport.deliver(delivery_to(*accounts), options, deadline_s).recipients)
+        dispatcher = BlockingDispatcher(targets, Insecure(), direct=direct)
+        with closing(dispatcher.nodes):
+            options, end_s = common_pb2.WriteOptions(), time.monotonic() + deadline_s
+            return list(dispatcher.deliver(delivery_to(*accounts), options, end_s).recipients)
 
     return await asyncio.to_thread(run)
 

@@ -6,8 +6,8 @@ import asyncio
 from typing import Any
 
 import pytest
+from tests.unit.router.aio.test_hedging import KIND, experienced, read
 from tests.unit.router.fakes import delivery_to, dispatching, fake_cluster, method
-from tests.unit.router.test_hedge import KIND, experienced, read
 
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.call import Call
@@ -21,9 +21,9 @@ GET, LOCAL = method("GetMessage"), common_pb2.CONSISTENCY_LOCAL
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """No try ends for a machine that is slow."""
     for name in (
-        "pool.CONNECT_TIMEOUT_S",
-        "routing.attempts.TRY_TIMEOUT_S",
-        "routing.call.SILENT_S",
+        "aio.pool.CONNECT_TIMEOUT_S",
+        "core.attempts.TRY_TIMEOUT_S",
+        "core.call.SILENT_S",
     ):
         monkeypatch.setattr(f"mailraft.router.{name}", 60.0)
 
@@ -33,7 +33,7 @@ def left_behind(dispatcher: Dispatcher) -> bool:
     return (
         any(each.open for each in dispatcher.nodes.pool.loads._loads.values())
         or any(each._open for each in dispatcher.lanes._lanes.values())
-        or any(each.due_s for each in dispatcher._first._patience.values())
+        or any(each.deadlines_s for each in dispatcher._fast_path._timers.values())
     )
 
 

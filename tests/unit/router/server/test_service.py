@@ -118,7 +118,7 @@ async def test_a_router_follows_the_map() -> None:
             cluster.nodes[1].tell_map(told)
         async with asyncio.timeout(5):
             while not cluster.nodes[1].maps.empty() or table.epoch == known:
-                await table.wait_change(table.version, 0.1)
+                await server.dispatcher.nodes.wait_for_change(table.version, 0.1)
         assert table.epoch == known + 7
 
 

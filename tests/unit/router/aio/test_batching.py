@@ -467,7 +467,8 @@ async def test_concurrent_reads_travel_in_batches() -> None:
         assert isinstance(outcomes.pop(7), errors.MessageNotFoundError)
         assert [each.message.id for each in outcomes] == [f"M{i}" for i in range(100) if i != 7]
         assert cluster.total("Execute") + cluster.total("GetMessage") <= 4
-        single = await dispatcher.ask(reads[0], message_service_pb2.GetMessageResponse)
+        single = await dispatcher.unary(method("GetMessage"), reads[0])
+        assert isinstance(single, message_service_pb2.GetMessageResponse)
         assert single.message.id == "M0"
         assert cluster.total("GetMessage") == 1
 

@@ -12,33 +12,39 @@ from typing import Any, TypeVar
 
 import grpc
 import pytest
+from tests.unit.router.aio.test_hedging import FAST_S, KIND, delay, experienced, read
 from tests.unit.router.fakes import FakeCluster, delivery_to, fake_cluster
-from tests.unit.router.test_hedge import FAST_S, KIND, delay, experienced, read
 
-from mailraft.client.settings import Settings
-from mailraft.client.sync.transport import Transport
+from mailraft.router.blocking.dispatch import BlockingDispatcher
 from mailraft.router.core.call import SILENT_S
 from mailraft.router.core.failures import LostError
+from mailraft.router.core.methods import method_of
 from mailraft.router.core.retries import TRY_TIMEOUT_S
 from mailraft.v1 import blob_pb2, common_pb2, error_pb2, mailbox_pb2
 from mailraft.wire import errors
+from mailraft.wire.credentials import Insecure
 
 LOCAL = common_pb2.CONSISTENCY_LOCAL
 Result = TypeVar("Result")
 
 
 async def blocking(
-    cluster: FakeCluster, work: Callable[[Transport], Result], *, zone: str = ""
+    cluster: FakeCluster, work: Callable[[BlockingDispatcher], Result], *, zone: str = ""
 ) -> Result:
-    """Do something in a thread with a transport of its own."""
+    """Do something in a thread with a dispatcher of its own."""
     targets = [node.address for node in cluster.nodes.values()]
-    settings = Settings.of(targets, None, "client", True, 10.0, True, zone=zone)
 
     def run() -> Result:
-        with closing(Transport(settings)) as transport:
-            return work(transport)
+        dispatcher = BlockingDispatcher(targets, Insecure(), zone=zone)
+        with closing(dispatcher.nodes):
+            return work(dispatcher)
 
     return await asyncio.to_thread(run)
+
+
+def call(dispatcher: BlockingDispatcher, request: Any, timeout_s: float) -> Any:
+    """Send a unary request through the dispatcher and return the response."""
+    return dispatcher.unary(method_of(request), request, time.monotonic() + timeout_s)
 
 
 def create_mailbox(account: str) -> mailbox_pb2.CreateMailboxRequest:
@@ -54,18 +60,20 @@ async def test_a_silent_leader_is_left_as_soon_as_another_is_known(kind: str) ->
         for name in ("CreateMailbox", "DeliverMessages", "GetMessage"):
             delay(cluster.leader_of(account), name, 30)
 
-        def ask(transport: Transport) -> None:
+        def ask(dispatcher: BlockingDispatcher) -> None:
             if kind == "mutation":
-                transport.unary(create_mailbox(account), 8.0)
+                call(dispatcher, create_mailbox(account), 8.0)
             elif kind == "delivery":
-                transport.deliver(delivery_to(account), common_pb2.WriteOptions(), 8.0)
+                dispatcher.deliver(
+                    delivery_to(account), common_pb2.WriteOptions(), time.monotonic() + 8.0
+                )
             else:
-                transport.unary(read(account, common_pb2.CONSISTENCY_LINEARIZABLE), 8.0)
+                call(dispatcher, read(account, common_pb2.CONSISTENCY_LINEARIZABLE), 8.0)
 
-        def work(transport: Transport) -> float:
-            assert transport._nodes.balancer.table.epoch == 1  # the map of before the election
+        def work(dispatcher: BlockingDispatcher) -> float:
+            assert dispatcher.nodes.balancer.table.epoch == 1  # the map of before the election
             began_s = time.monotonic()
-            ask(transport)
+            ask(dispatcher)
             return time.monotonic() - began_s
 
         cluster_map = cluster.map()
@@ -81,7 +89,7 @@ async def test_a_leader_that_is_only_slow_is_waited_for() -> None:
     async with fake_cluster() as cluster:
         account = cluster.account_in(0)
         delay(cluster.leader_of(account), "CreateMailbox", 0.9)
-        await blocking(cluster, lambda it: it.unary(create_mailbox(account), 8.0))
+        await blocking(cluster, lambda it: call(it, create_mailbox(account), 8.0))
         assert cluster.total("CreateMailbox") == 1
         assert cluster.total("GetClusterMap") <= 7
 
@@ -91,9 +99,9 @@ async def test_reads_are_spread() -> None:
     async with fake_cluster() as cluster:
         account = cluster.account_in(0)
 
-        def work(transport: Transport) -> None:
+        def work(dispatcher: BlockingDispatcher) -> None:
             with ThreadPoolExecutor(8) as threads:
-                list(threads.map(lambda _: transport.unary(read(account, LOCAL), 8.0), range(80)))
+                list(threads.map(lambda _: call(dispatcher, read(account, LOCAL), 8.0), range(80)))
 
         await blocking(cluster, work)
         assert all(node.calls["GetMessage"] > 3 for node in cluster.nodes.values())
@@ -105,10 +113,10 @@ async def test_a_slow_replica_is_not_waited_for() -> None:
         account = cluster.account_in(0)
         delay(cluster.nodes[2], "GetMessage", 30)
 
-        def work(transport: Transport) -> float:
-            hedger, began_s = experienced(transport._nodes.balancer.hedging, KIND), time.monotonic()
+        def work(dispatcher: BlockingDispatcher) -> float:
+            hedger, began_s = experienced(dispatcher.nodes.balancer.hedging, KIND), time.monotonic()
             for _ in range(40):
-                transport.unary(read(account, LOCAL), 8.0)
+                call(dispatcher, read(account, LOCAL), 8.0)
             assert hedger.won >= cluster.nodes[2].calls["GetMessage"]
             assert 1 <= cluster.nodes[2].calls["GetMessage"] <= 10
             return time.monotonic() - began_s
@@ -132,10 +140,10 @@ async def test_errors_of_both_replicas_end_in_another_try() -> None:
         for node in cluster.nodes.values():
             node.hooks["GetMessage"] = fail
 
-        def work(transport: Transport) -> None:
-            experienced(transport._nodes.balancer.hedging, KIND)
-            transport.unary(read(account, LOCAL), 8.0)
-            assert not transport._nodes.balancer.hedging.won
+        def work(dispatcher: BlockingDispatcher) -> None:
+            experienced(dispatcher.nodes.balancer.hedging, KIND)
+            call(dispatcher, read(account, LOCAL), 8.0)
+            assert not dispatcher.nodes.balancer.hedging.won
 
         await blocking(cluster, work)
         assert failed == 3
@@ -150,11 +158,13 @@ async def test_writes_are_never_hedged() -> None:
             for name in ("CreateMailbox", "DeliverMessages"):
                 delay(node, name, 0.3)
 
-        def work(transport: Transport) -> None:
+        def work(dispatcher: BlockingDispatcher) -> None:
             kinds = ("CreateMailbox", 0), ("DeliverMessages", 0)
-            hedger = experienced(transport._nodes.balancer.hedging, *kinds)
-            transport.unary(create_mailbox(account), 8.0)
-            transport.deliver(delivery_to(account), common_pb2.WriteOptions(), 8.0)
+            hedger = experienced(dispatcher.nodes.balancer.hedging, *kinds)
+            call(dispatcher, create_mailbox(account), 8.0)
+            dispatcher.deliver(
+                delivery_to(account), common_pb2.WriteOptions(), time.monotonic() + 8.0
+            )
             assert not hedger.budget.spent
 
         await blocking(cluster, work)
@@ -170,13 +180,13 @@ async def test_a_stale_route_fetches_the_map_and_goes_by_it() -> None:
         async def stale(_: Any) -> None:
             raise errors.StaleRouteError(detail=error_pb2.StaleRoute(epoch=7, shard=0))
 
-        def work(transport: Transport) -> int:
-            transport.unary(read(account, LOCAL), 8.0)
+        def work(dispatcher: BlockingDispatcher) -> int:
+            call(dispatcher, read(account, LOCAL), 8.0)
             cluster.epoch = 7
             cluster.leader_of(account).hooks["CreateMailbox"] = stale
             cluster.elect(0, 2)
-            transport.unary(create_mailbox(account), 8.0)
-            return transport._nodes.balancer.table.epoch
+            call(dispatcher, create_mailbox(account), 8.0)
+            return dispatcher.nodes.balancer.table.epoch
 
         assert await blocking(cluster, work) == 7
         assert cluster.total("CreateMailbox") == 2
@@ -197,8 +207,8 @@ async def test_a_stopping_server_that_cancels_is_left_for_another() -> None:
 
     async with fake_cluster() as cluster:
 
-        def work(transport: Transport) -> None:
-            told = transport._nodes.failure("host:1", Cancelled())
+        def work(dispatcher: BlockingDispatcher) -> None:
+            told = dispatcher.nodes.classify_failure("host:1", Cancelled())
             assert isinstance(told, LostError)
 
         await blocking(cluster, work)
@@ -222,11 +232,11 @@ async def test_the_deadline_of_a_stream_is_what_is_left() -> None:
             read_options=common_pb2.ReadOptions(consistency=LOCAL),
         )
 
-        def work(transport: Transport) -> None:
-            assert transport._nodes.balancer.table.epoch == 1
+        def work(dispatcher: BlockingDispatcher) -> None:
+            assert dispatcher.nodes.balancer.table.epoch == 1
             for node in cluster.nodes.values():
                 node.deadlines_s.clear()
-            assert not list(transport.stream(request, 2.0))
+            assert not list(dispatcher.stream(method_of(request), request, time.monotonic() + 2.0))
 
         await blocking(cluster, work)
         seen_s = sorted(each for node in cluster.nodes.values() for each in node.deadlines_s)

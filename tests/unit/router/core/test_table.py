@@ -7,6 +7,8 @@ import asyncio
 import pytest
 from tests.unit.router.fakes import FakeCluster
 
+from mailraft.router.aio.nodes import Nodes
+from mailraft.router.aio.pool import Pool
 from mailraft.router.core.methods import METHODS, Route, account_of, method_of, repeatable
 from mailraft.router.core.table import RoutingTable, WrongClusterError
 from mailraft.v1 import (
@@ -17,6 +19,7 @@ from mailraft.v1 import (
     mailbox_pb2,
 )
 from mailraft.wire import errors, method_policies
+from mailraft.wire.credentials import Insecure
 
 
 def table_of(nodes: int = 3, shards: int = 4) -> RoutingTable:
@@ -129,12 +132,12 @@ def test_a_map_with_a_hole_is_refused() -> None:
 
 async def test_waiting_for_a_change() -> None:
     """Returns when something is new, or when the time is over."""
-    table = table_of()
-    version = table.version
-    await table.wait_change(version, 0.01)
-    waiting = asyncio.create_task(table.wait_change(version, 5))
+    nodes = Nodes(table_of().topology.map, Pool(Insecure()))
+    version = nodes.table.version
+    await nodes.wait_for_change(version, 0.01)
+    waiting = asyncio.create_task(nodes.wait_for_change(version, 5))
     await asyncio.sleep(0)
-    table.hint(0, term=9, node_id=3)
+    nodes.table.hint(0, term=9, node_id=3)
     async with asyncio.timeout(1):
         await waiting
-    await table.wait_change(version, 5)
+    await nodes.wait_for_change(version, 5)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.router.test_hedge import FAST_S, KIND, experienced
-from tests.unit.router.test_places import Clock, cluster_map
+from tests.unit.router.aio.test_hedging import FAST_S, KIND, experienced
+from tests.unit.router.core.test_balancer import Clock, cluster_map
 
 from mailraft.router.core.attempts import Goal, Target
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.call import SILENT_S, Ask, Call, FetchMap, Wait
+from mailraft.router.core.call import SILENT_S, Ask, Call, FetchMap, Wait, plan_first_attempt
 from mailraft.router.core.failures import LostError
 from mailraft.router.core.loads import Loads
 from mailraft.v1 import error_pb2
@@ -123,3 +123,16 @@ def test_a_replica_that_is_nowhere() -> None:
     """No try, and no waiting for it."""
     with pytest.raises(errors.ReplicaNotFoundError):
         Scene().call(Goal(1, Target.EXACT, replica_id=9)).next()
+
+
+@pytest.mark.parametrize("remaining_s", [-1.0, 0.5, 60.0])
+@pytest.mark.parametrize("waits_for_replicas", [False, True])
+def test_the_fast_path_plans_the_same_first_attempt(
+    remaining_s: float, waits_for_replicas: bool
+) -> None:
+    """plan_first_attempt returns exactly the first step of a new call."""
+    clock = Clock()
+    balancer = Balancer(cluster_map(leader=2), Loads(clock), now=clock)
+    destination = Goal(1, Target.LEADER, mutation=True, whole_time=waits_for_replicas)
+    expected = Call(balancer, destination, clock() + remaining_s).next()
+    assert plan_first_attempt(balancer, destination, remaining_s, None) == expected

@@ -411,7 +411,7 @@ async def test_a_reply_from_a_newer_map_fetches_it_beside_the_work() -> None:
         cluster.epoch = 3
         version = dispatcher.table.version
         await dispatcher.unary(method("GetMessage"), get_message("user1", LOCAL))
-        await dispatcher.table.wait_change(version, 3)
+        await dispatcher.nodes.wait_for_change(version, 3)
         assert dispatcher.table.epoch == 3
 
 

@@ -10,8 +10,8 @@ from asyncio.subprocess import PIPE, Process
 import pytest
 from tests.unit.client.test_calls import FakeStore, serving
 from tests.unit.client.test_routed import addresses
+from tests.unit.router.aio.test_hedging import delay
 from tests.unit.router.fakes import fake_cluster
-from tests.unit.router.test_hedge import delay
 
 ENDS_S = 30
 

@@ -1,0 +1,196 @@
+"""The blocking dispatcher, which routes and retries the calls of threads and gevent greenlets.
+
+The asyncio dispatcher needs an event loop, which cannot run beside the loop of a thread that gevent
+has patched. This dispatcher follows the same rules (mailraft.router.core) but does not batch calls.
+All deadlines are absolute values of time.monotonic().
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Callable, Generator, Iterable
+from typing import Any, TypeVar
+
+import grpc
+
+from mailraft.router.blocking.nodes import BlockingClusterView
+from mailraft.router.core.attempts import Goal, Target
+from mailraft.router.core.call import Ask, Call, FetchMap, Wait
+from mailraft.router.core.goals import (
+    delivery_goal,
+    forwarded,
+    goal_of,
+    level_of,
+    read_anywhere,
+    upload_goal,
+)
+from mailraft.router.core.listing import Listing
+from mailraft.router.core.methods import METHODS, Method, Route
+from mailraft.router.core.recipients import Part, split
+from mailraft.router.core.table import CLUSTER
+from mailraft.v1 import blob_pb2, common_pb2, delivery_pb2
+from mailraft.wire import credentials as wire_credentials
+from mailraft.wire import errors, tracing
+
+_DELIVER = METHODS["/mailraft.v1.MessageService/DeliverMessages"]
+_UPLOAD = METHODS["/mailraft.v1.BlobService/UploadBlob"]
+
+Result = TypeVar("Result")
+
+
+class BlockingDispatcher:
+    """A thread-safe dispatcher that sends each request to the right node and retries when safe.
+
+    `targets` are the servers to fetch the cluster map from on first use. If `direct` is False, they
+    are routers, and every call goes through them. Reads prefer the replicas in `zone`.
+    """
+
+    def __init__(
+        self,
+        targets: Iterable[str],
+        credentials: wire_credentials.AnyCredentials,
+        *,
+        zone: str = "",
+        direct: bool = True,
+    ) -> None:
+        self.nodes = BlockingClusterView(tuple(targets), credentials, zone=zone, direct=direct)
+        self._direct = direct
+
+    def unary(self, method: Method, request: Any, end_s: float) -> Any:
+        """Send a unary request and return its response, retrying until the deadline `end_s`."""
+        if method.route is not Route.EVERY_SHARD or not self._direct:
+            return self._call_shard(method, request, end_s)
+        listing = Listing(self.nodes.balancer.table, request, end_s)
+        while shard_request := listing.next():
+            try:
+                listing.answered(self._call_shard(method, *shard_request))
+            except errors.MailraftError as error:
+                listing.failed(error)
+        return listing.page
+
+    def stream(self, method: Method, request: Any, end_s: float) -> Generator[Any, None, None]:
+        """Yield the responses of a server-streaming call, retrying only before the first one."""
+        nodes = self.nodes
+
+        def start(attempt: Ask) -> tuple[str, Any, Any]:
+            address, remaining_s = attempt.place.address, max(0.001, end_s - time.monotonic())
+            responses = nodes.invoke(address, method, request, remaining_s)
+            try:
+                return address, responses, next(responses, None)
+            except grpc.RpcError as error:
+                raise nodes.classify_failure(address, error) from None
+
+        call = Call(nodes.balancer, self._find_destination(method, request), end_s, stream=True)
+        address, responses, first = self.run(call, start)
+        try:
+            if first is not None:
+                yield first
+            yield from responses
+        except grpc.RpcError as error:
+            raise nodes.classify_failure(address, error) from None
+        finally:
+            responses.cancel()
+
+    def upload(
+        self,
+        header: blob_pb2.UploadBlobRequest,
+        read_chunks: Callable[[], Iterable[blob_pb2.UploadBlobRequest]],
+        end_s: float,
+    ) -> blob_pb2.UploadBlobResponse:
+        """Stream a blob to the leader of its account. `read_chunks` is called for each attempt."""
+        nodes = self.nodes
+
+        def send(attempt: Ask) -> blob_pb2.UploadBlobResponse:
+            address, remaining_s = attempt.place.address, max(0.001, end_s - time.monotonic())
+            requests = itertools.chain((header,), read_chunks())
+            try:
+                response = nodes.invoke(address, _UPLOAD, requests, remaining_s)
+            except grpc.RpcError as error:
+                raise nodes.classify_failure(address, error) from None
+            assert isinstance(response, blob_pb2.UploadBlobResponse)
+            return response
+
+        destination = forwarded(nodes.balancer.table.topology, _UPLOAD, header.header)
+        if self._direct:
+            shard = self.find_shard(header.header.account_id)
+            destination = upload_goal(shard, repeatable=destination.repeatable)
+        return self.run(Call(nodes.balancer, destination, end_s, stream=True), send)
+
+    def deliver(
+        self,
+        delivery: delivery_pb2.Delivery,
+        write_options: common_pb2.WriteOptions,
+        end_s: float,
+    ) -> delivery_pb2.DeliveryResult:
+        """Deliver a message, one shard after another, and return one result per recipient."""
+        balancer = self.nodes.balancer
+        with tracing.calling("deliver"):
+            delivery.traceparent = tracing.traceparent()
+            parts, results = split(delivery, self.find_shard)
+            timed_out: list[tuple[Part, Call]] = []
+            for index, part in enumerate(parts):
+                # A failing shard must not use up the time of the shards that follow it.
+                share_s = (end_s - time.monotonic()) / (len(parts) - index)
+                destination = delivery_goal(
+                    balancer.table.topology, part.shard, write_options, repeatable=part.repeatable
+                )
+                if not self._direct:
+                    destination = destination._replace(target=Target.ANY)
+                call = Call(balancer, destination, time.monotonic() + share_s)
+                self._deliver_to_shard(part, call, write_options)
+                if part.waiting and time.monotonic() >= call.end_s:
+                    timed_out.append((part, call))
+            for part, call in timed_out:  # These get the time that the other shards did not use.
+                if time.monotonic() < end_s:
+                    call.end_s = end_s
+                    self._deliver_to_shard(part, call, write_options)
+            return delivery_pb2.DeliveryResult(recipients=results)
+
+    def run(self, call: Call, send: Callable[[Ask], Result]) -> Result:
+        """Execute the steps of `call` until it succeeds or fails. `send` makes one attempt."""
+        while True:
+            match call.next():
+                case Ask() as attempt:
+                    try:
+                        result = send(attempt)
+                    except errors.MailraftError as error:
+                        call.failed(error)
+                    else:
+                        call.answered()
+                        return result
+                case Wait(pause_s):
+                    time.sleep(pause_s)
+                case FetchMap(timeout_s):
+                    self.nodes.refresh_map(timeout_s)
+
+    def find_shard(self, account_id: str) -> int:
+        """Return the shard of an account, or CLUSTER if calls go through routers."""
+        return self.nodes.balancer.table.topology.shard_of(account_id) if self._direct else CLUSTER
+
+    def _call_shard(self, method: Method, request: Any, end_s: float) -> Any:
+        nodes, destination = self.nodes, self._find_destination(method, request)
+        hedge_key = (method.name, level_of(request)) if read_anywhere(destination, method) else None
+        call = Call(nodes.balancer, destination, end_s, hedged=hedge_key)
+        return self.run(call, lambda attempt: nodes.send_attempt(call, attempt, method, request))
+
+    def _deliver_to_shard(
+        self, part: Part, call: Call, write_options: common_pb2.WriteOptions
+    ) -> None:
+        def send(attempt: Ask) -> None:
+            request = delivery_pb2.DeliverMessagesRequest(
+                deliveries=[part.message()], write_options=write_options
+            )
+            response = self.nodes.send_attempt(call, attempt, _DELIVER, request)
+            part.answered(response.results[0].recipients)
+
+        try:
+            self.run(call, send)
+        except errors.MailraftError as error:
+            part.failed(error)
+
+    def _find_destination(self, method: Method, request: Any) -> Goal:
+        topology = self.nodes.balancer.table.topology
+        if self._direct:
+            return goal_of(topology, method, request)
+        return forwarded(topology, method, request)

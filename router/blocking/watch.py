@@ -1,0 +1,132 @@
+"""The blocking driver of the watch state machine in mailraft.router.core.watch.
+
+Each stream to a node is read by its own thread, which is a greenlet under gevent.
+"""
+
+from __future__ import annotations
+
+import math
+import queue
+import threading
+import time
+from collections.abc import Callable, Generator, Sequence
+
+import grpc
+
+from mailraft.router.blocking.dispatch import BlockingDispatcher
+from mailraft.router.blocking.nodes import BlockingClusterView
+from mailraft.router.core.attempts import Goal, Target
+from mailraft.router.core.call import Ask, Call
+from mailraft.router.core.methods import METHODS
+from mailraft.router.core.subscriptions import HEARTBEAT_S, SILENT_S
+from mailraft.router.core.watch import CallerWatch, WatchStream, WatchStreamPool, make_heartbeat
+from mailraft.v1 import change_pb2
+from mailraft.wire import errors
+
+_WATCH = METHODS["/mailraft.v1.MessageService/Watch"]
+
+
+class BlockingWatches:
+    """All watches of one blocking client, which share their streams. This class is thread-safe."""
+
+    def __init__(self, dispatcher: BlockingDispatcher) -> None:
+        self._dispatcher = dispatcher
+        self._lock = threading.Lock()  # This protects all streams and their subscriptions.
+        self._streams = WatchStreamPool(
+            lambda address: _BlockingStream(dispatcher.nodes, address, self._lock)
+        )
+        self._stale_route = threading.Event()
+
+    def watch(
+        self,
+        requests: Sequence[change_pb2.WatchRequest],
+        poll_requests: Callable[[], Sequence[change_pb2.WatchRequest]],
+        changed: threading.Event,
+    ) -> Generator[change_pb2.WatchResponse, None, None]:
+        """Send `requests` to the nodes and yield the events of the subscribed accounts.
+
+        The caller sets `changed` when `poll_requests` has further requests to return. The generator
+        raises an error when one of its streams breaks or when too many events are unread.
+        """
+        watch: CallerWatch[_BlockingStream] = CallerWatch(changed.set, self._stale_route.set)
+        try:
+            self._send_requests(watch, requests)
+            while True:
+                changed.clear()  # This comes first, so that no later change is missed.
+                self._send_requests(watch, poll_requests())
+                while watch.events:
+                    yield watch.events.popleft()
+                    self._send_requests(watch, poll_requests())
+                if watch.error is not None and not watch.events:
+                    raise watch.error
+                if not changed.wait(HEARTBEAT_S):
+                    with self._lock:
+                        streams = set(watch.streams.values())
+                    for stream in streams:
+                        stream.cancel_if_silent()
+                    yield make_heartbeat()
+        finally:
+            with self._lock:
+                watch.close()
+
+    def _send_requests(
+        self, watch: CallerWatch[_BlockingStream], requests: Sequence[change_pb2.WatchRequest]
+    ) -> None:
+        nodes = self._dispatcher.nodes
+        for request in requests:
+            account_id = request.account_id
+            if request.HasField("unsubscribe"):
+                with self._lock:
+                    watch.unsubscribe(account_id)
+                continue
+            if self._stale_route.is_set():
+                self._stale_route.clear()
+                nodes.refresh_map()
+            destination = Goal(self._dispatcher.find_shard(account_id), Target.LEADER)
+            attempt = Call(nodes.balancer, destination, math.inf, stream=True).next()
+            assert isinstance(attempt, Ask)
+            with self._lock:
+                stream = self._streams.acquire(attempt.place.address, account_id)
+                watch.subscribe(account_id, stream)
+                stream.send(request)
+
+
+class _BlockingStream(WatchStream):
+    """A Watch stream to one node, served by a reader thread."""
+
+    def __init__(self, nodes: BlockingClusterView, address: str, lock: threading.Lock) -> None:
+        super().__init__(address)
+        self._nodes, self._lock = nodes, lock
+        # None ends the iterator, and with it the gRPC thread that sends the requests.
+        self._requests: queue.Queue[change_pb2.WatchRequest | None] = queue.Queue()
+        self._last_response_s = time.monotonic()
+        self._call = nodes.invoke(address, _WATCH, iter(self._requests.get, None), None)
+        threading.Thread(target=self._read, daemon=True).start()
+
+    def send(self, request: change_pb2.WatchRequest) -> None:
+        self._requests.put(request)
+
+    def cancel(self) -> None:
+        self._requests.put(None)
+        self._call.cancel()
+
+    def cancel_if_silent(self) -> None:
+        """Cancel the stream if the node has sent nothing, not even a heartbeat, for SILENT_S."""
+        if time.monotonic() - self._last_response_s > SILENT_S:
+            self._nodes.balancer.loads.lost(self.address)
+            self.cancel()
+
+    def _read(self) -> None:
+        error: errors.MailraftError = errors.ShuttingDownError(f"{self.address} ended the stream")
+        try:
+            for response in self._call:
+                self._last_response_s = time.monotonic()
+                with self._lock:
+                    self.receive(response)
+        except grpc.RpcError as rpc_error:
+            error = self._nodes.classify_failure(self.address, rpc_error)
+        with self._lock:
+            self.is_closed = True
+            self._requests.put(None)
+            for watch in set(self.subscriptions.watches.values()):
+                watch.abort(error)

@@ -1,0 +1,132 @@
+"""The rules for fetching the cluster map, shared by the asyncio and blocking drivers.
+
+This module performs no I/O. A driver runs a query like this:
+
+    for address in query.addresses:
+        outcome = ...  # the response to query.request, or the error of the call
+        if query.record(outcome):
+            break
+    return query.result()
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Generic, TypeVar
+
+from google.protobuf.message import Message
+
+from mailraft.router.core.balancer import Balancer
+from mailraft.router.core.methods import METHODS, Method
+from mailraft.v1 import cluster_pb2
+from mailraft.wire import errors
+
+# The time limit of one refresh, over all servers that it queries.
+REFRESH_TIMEOUT_S = 3.0
+# One refresh serves every call that found the map stale, so refreshes are at least this far apart.
+REFRESH_INTERVAL_S = 0.2
+# The timeout of the query to one server.
+FETCH_ATTEMPT_TIMEOUT_S = 1.0
+# The maximum number of nodes, and of configured addresses, that one fetch queries.
+FETCH_NODES_MAX = 16
+
+GET_MAP = METHODS["/mailraft.v1.ClusterService/GetClusterMap"]
+_GET_CAPABILITIES = METHODS["/mailraft.v1.ClusterService/GetCapabilities"]
+
+Result = TypeVar("Result")
+
+
+class ServerQuery(Generic[Result]):
+    """A request that is sent to one server after another until a response is good enough."""
+
+    def __init__(self, method: Method, request: Message, addresses: Sequence[str]) -> None:
+        self.method, self.request, self.addresses = method, request, addresses
+        self._result: Result | None = None
+        self._last_failure = "no server address is known"
+
+    def record(self, outcome: Message | errors.MailraftError) -> bool:
+        """Record one server's response or error, and return True if the query is finished."""
+        raise NotImplementedError
+
+    def result(self) -> Result:
+        """Return the best response, or raise UnavailableError if no server responded."""
+        if self._result is None:
+            raise errors.UnavailableError(
+                f"no server responded to {self.method.name}: {self._last_failure}"
+            )
+        return self._result
+
+
+class MapQuery(ServerQuery[cluster_pb2.ClusterMap]):
+    """A query for a cluster map that is newer than `known_epoch`.
+
+    A server without a newer map may be partitioned from the others, so the query continues with the
+    next server. If no server has a newer map, the result is the first map that was received.
+    """
+
+    def __init__(
+        self, addresses: Sequence[str], known_epoch: int = 0, fallback: Sequence[str] = ()
+    ) -> None:
+        request = cluster_pb2.GetClusterMapRequest(known_epoch=known_epoch)
+        candidates = (*addresses[:FETCH_NODES_MAX], *fallback[:FETCH_NODES_MAX])
+        super().__init__(GET_MAP, request, list(dict.fromkeys(candidates)))
+        self._known_epoch = known_epoch
+
+    def record(self, outcome: Message | errors.MailraftError) -> bool:
+        if isinstance(outcome, errors.MailraftError):
+            self._last_failure = outcome.message
+            return False
+        assert isinstance(outcome, cluster_pb2.GetClusterMapResponse)
+        is_newer = outcome.map.epoch > self._known_epoch
+        if is_newer or self._result is None:
+            self._result = outcome.map
+        return is_newer
+
+
+class CapabilitiesQuery(ServerQuery[cluster_pb2.GetCapabilitiesResponse]):
+    """A query for the capabilities of the first reachable server.
+
+    The result is an empty response if that server rejects the request.
+    """
+
+    def __init__(self, addresses: Sequence[str]) -> None:
+        request = cluster_pb2.GetCapabilitiesRequest()
+        super().__init__(_GET_CAPABILITIES, request, addresses[:FETCH_NODES_MAX])
+
+    def record(self, outcome: Message | errors.MailraftError) -> bool:
+        if isinstance(outcome, errors.UnavailableError):
+            self._last_failure = outcome.message
+            return False
+        if isinstance(outcome, cluster_pb2.GetCapabilitiesResponse):
+            self._result = outcome
+        else:
+            self._result = cluster_pb2.GetCapabilitiesResponse()
+        return True
+
+
+class MapRefresh:
+    """The policy that decides when the cluster map is fetched again, and from which servers.
+
+    `seeds` are the addresses that the client was configured with. They are queried after the nodes
+    of the current map, because all of those nodes may have been replaced.
+    """
+
+    def __init__(self, balancer: Balancer, seeds: Sequence[str] = ()) -> None:
+        self._balancer, self._seeds = balancer, seeds
+        self._started_s = -math.inf
+
+    def try_start(self) -> bool:
+        """Return True and record the start of a refresh, unless the last one was too recent."""
+        now_s = self._balancer.now()
+        if now_s - self._started_s < REFRESH_INTERVAL_S:
+            return False
+        self._started_s = now_s
+        return True
+
+    def make_query(self) -> MapQuery:
+        """Return a query for a newer map in which nodes that failed recently come last."""
+        table = self._balancer.table
+        addresses = [endpoint.address for endpoint in table.topology.cluster_places]
+        addresses.sort(key=self._balancer.loads.suspect)
+        return MapQuery(addresses, table.epoch, self._seeds)

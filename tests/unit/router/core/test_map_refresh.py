@@ -1,0 +1,87 @@
+"""Both drivers fetch the cluster map and probe silent leaders by the same rules."""
+
+import pytest
+from tests.unit.router.core.test_balancer import Clock, cluster_map
+
+from mailraft.router.core.balancer import Balancer
+from mailraft.router.core.leader_probe import PROBE_PAUSE_FIRST_S, PROBE_PAUSE_MAX_S, LeaderProbe
+from mailraft.router.core.loads import Loads
+from mailraft.router.core.map_refresh import (
+    FETCH_NODES_MAX,
+    REFRESH_INTERVAL_S,
+    CapabilitiesQuery,
+    MapQuery,
+    MapRefresh,
+)
+from mailraft.v1 import cluster_pb2
+from mailraft.wire import errors
+
+
+def make_response(epoch: int) -> cluster_pb2.GetClusterMapResponse:
+    """Return a response with a cluster map of the given epoch."""
+    return cluster_pb2.GetClusterMapResponse(map=cluster_pb2.ClusterMap(epoch=epoch))
+
+
+def make_balancer(clock: Clock) -> Balancer:
+    """Return a balancer for one shard with three replicas."""
+    return Balancer(cluster_map(), Loads(clock), now=clock)
+
+
+def test_a_map_query_is_bounded_and_ends_with_the_configured_addresses() -> None:
+    """A query sends the known epoch to at most FETCH_NODES_MAX nodes, and then to the seeds."""
+    nodes = [f"node{number}" for number in range(2 * FETCH_NODES_MAX)]
+    query = MapQuery(nodes, 7, ["node0", "seed"])
+    assert query.addresses == [*nodes[:FETCH_NODES_MAX], "seed"]
+    assert query.request == cluster_pb2.GetClusterMapRequest(known_epoch=7)
+
+
+def test_a_map_query_continues_until_a_newer_map_arrives() -> None:
+    """A server that fails or has no newer map does not end the query."""
+    query = MapQuery(["a", "b", "c"], 7)
+    assert not query.record(errors.UnavailableError("connection refused"))
+    with pytest.raises(errors.UnavailableError, match="connection refused"):
+        query.result()
+    assert not query.record(make_response(7))
+    assert query.result().epoch == 7
+    assert query.record(make_response(8))
+    assert query.result().epoch == 8
+
+
+def test_a_rejected_capabilities_query_has_an_empty_result() -> None:
+    """An unreachable server is skipped, but a server that rejects the request ends the query."""
+    query = CapabilitiesQuery(["a", "b"])
+    assert not query.record(errors.UnavailableError())
+    assert query.record(errors.UnimplementedError())
+    assert query.result() == cluster_pb2.GetCapabilitiesResponse()
+
+
+def test_refreshes_are_rate_limited_and_query_suspect_nodes_last() -> None:
+    """A refresh cannot start within REFRESH_INTERVAL_S of the last, and prefers healthy nodes."""
+    clock = Clock()
+    balancer = make_balancer(clock)
+    refresh = MapRefresh(balancer)
+    assert [refresh.try_start(), refresh.try_start()] == [True, False]
+    clock.now_s += 2 * REFRESH_INTERVAL_S
+    assert refresh.try_start()
+    first, *others = refresh.make_query().addresses
+    balancer.loads.lost(first)
+    assert refresh.make_query().addresses == [*others, first]
+
+
+def test_a_leader_probe_runs_one_round_at_a_time_and_backs_off() -> None:
+    """No round is due while one runs, and the pause between rounds doubles up to its limit."""
+    clock = Clock()
+    balancer = make_balancer(clock)
+    leader, *followers = balancer.table.topology.places(1)
+    probe, pauses_s = LeaderProbe(balancer, 1, leader.address), []
+    for _ in range(6):
+        due_before = probe.is_round_due
+        peers, _request = probe.start_round()
+        assert (due_before, probe.is_round_due) == (True, False)
+        assert peers == [follower.address for follower in followers]
+        pauses_s.append(probe.finish_round())
+        clock.now_s += pauses_s[-1]
+    assert pauses_s[:2] == [PROBE_PAUSE_FIRST_S, 2 * PROBE_PAUSE_FIRST_S]
+    assert pauses_s[-1] == PROBE_PAUSE_MAX_S
+    balancer.table.hint(1, term=99, node_id=followers[0].node_id)
+    assert probe.is_replaced
