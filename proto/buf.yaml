@@ -1,6 +1,6 @@
-# Lint and compatibility rules of the contract. `make lint` compiles the .proto files with
-# protoc (which finds google/rpc in the installed googleapis-common-protos) and gives buf the
-# result, so neither rule set needs a network or a vendored copy.
+# Lint and compatibility rules for the protobuf API. `make lint` compiles the .proto files with
+# protoc, which finds google/rpc in the installed googleapis-common-protos, and passes the result to
+# buf. The checks therefore need neither network access nor a vendored copy.
 version: v2
 modules:
   - path: .

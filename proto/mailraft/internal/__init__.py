@@ -1,1 +1,1 @@
-"""The contract between nodes, and of what they store. Not for clients."""
+"""Protobuf definitions of node-to-node messages and stored data. Clients must not use them."""

@@ -1,1 +1,1 @@
-"""The public contract: messages and services of mailraft.v1, generated from the .proto files."""
+"""The public gRPC API, mailraft.v1: messages and services generated from the .proto files."""

@@ -1,1 +1,1 @@
-"""Log entries, stored records and peer messages, generated from the .proto files."""
+"""Generated protobuf code for Raft log entries, stored records and peer messages."""
