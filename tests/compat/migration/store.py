@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mailraft.client import AsyncClient
+from mailraft.client.paths import split_paths
 from mailraft.cluster.migrate.corpus import Corpus, default_path
-from mailraft.cluster.migrate.files import mailbox_paths
 from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.v1 import message_pb2
 
@@ -76,7 +76,7 @@ class Store:
     async def mails(self, account: str) -> Mails:
         """All that it has."""
         found: Mails = {}
-        paths = mailbox_paths(await self.client.list_mailboxes(account))
+        paths = split_paths(await self.client.list_mailboxes(account))
 
         async def fetch(message: message_pb2.Message) -> None:
             raw = await self.client.fetch_body(account, message.id)
