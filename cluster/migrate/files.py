@@ -1,12 +1,13 @@
-"""Mail as files: mbox, Maildir and trees of .eml, with an index.jsonl beside them.
+"""The file formats of an export: mbox, Maildir and .eml, each with an index.jsonl file.
 
-What goes out and in again is the same, byte for byte. Nothing is written into a message: what the
-store knows of it (keywords, dates, ids) goes into the index, one JSON object a line, and into what
-other programs look at: names of files, their times, and lines before a message in an mbox.
+A message that is exported and imported again is identical byte for byte. Its keywords, dates and
+IDs are stored in the index, with one JSON object per line. They are also stored where other mail
+software looks for them: in file names, in modification times, and in header lines before each
+message of an mbox file.
 
-mbox is mboxrd: a separator line before each message, one more ">" before each line of it that
-begins with any number of ">" and "From ", and exactly one newline behind it. Reading takes off what
-writing put on: a message that ends without a newline comes back without one.
+The mbox dialect is mboxrd. A "From " line precedes each message, and exactly one newline follows
+it. Each line that starts with "From " after any number of ">" gets one more ">". Reading reverses
+these steps, so a message without a final newline is restored without one.
 """
 
 from __future__ import annotations
@@ -26,19 +27,19 @@ from mailraft.cluster import private
 from mailraft.cluster.migrate import folders, header, marks
 
 INDEX_NAME = "index.jsonl"
-# Where Thunderbird would take any other file for a folder.
+# Thunderbird would display an index that is not hidden as a mail folder.
 HIDDEN_INDEX_NAME = ".index.jsonl"
 MBOX_SUFFIX = ".mbox"
 INBOX = "INBOX"
-NAME_MAX_CHARS = 200  # of a file; most file systems have 255
+NAME_MAX_CHARS = 200  # Most file systems limit a file name to 255 bytes.
 SEPARATOR_SENDER = "MAILER-DAEMON"
 
 _TO_QUOTE = re.compile(rb"^(?=>*From )", re.MULTILINE)
 _QUOTED = re.compile(rb"^>(?=>*From )", re.MULTILINE)
-# https://cr.yp.to/proto/maildir.html; T is the flag Deleted.
+# See https://cr.yp.to/proto/maildir.html. The letter T stands for the Deleted flag.
 _FLAGS = {"D": "$draft", "F": "$flagged", "P": "$forwarded", "R": "$answered", "S": "$seen"}
 INFO = ":2,"
-# In an mbox: letters of X-Status, and bits of X-Mozilla-Status.
+# Each keyword maps to its X-Status letter and its X-Mozilla-Status bit in an mbox file.
 _STATUS = {
     "$answered": ("A", 0x0002),
     "$draft": ("T", 0),
@@ -46,10 +47,11 @@ _STATUS = {
     "$forwarded": ("", 0x1000),
     "$seen": ("", 0x0001),
 }
-# As Thunderbird writes them: letters of any language stay. Besides its own, the dot that parts the
-# names of a path, and what would hide a file from it.
+# As in Thunderbird, non-ASCII letters are kept in file names. Besides the characters that it
+# escapes, this covers the dot that separates path components and the characters that would hide a
+# file from it.
 _UNSAFE = re.compile(r'[\x00-\x1f\x7f%<>:"/\\|?*.#~]')
-# As Dovecot's plugin listescape writes them.
+# Dovecot's listescape plugin escapes these characters.
 _MAILDIR_UNSAFE = re.compile(r"[./\\]|^~")
 _HIDDEN_FROM_THUNDERBIRD = re.compile(
     r"^\.|\.(?:|msf|sbd|snm|toc|dat|html|json|rdf|mozmsgs|emlx?|tar\.zst)$", re.IGNORECASE
@@ -58,16 +60,16 @@ _CUT_ESCAPE = re.compile(r"(%.?|&[^-]*|\\.?)$")
 
 
 class Dialect(enum.StrEnum):
-    """What an mbox does about a line of text that begins with "From "."""
+    """An mbox variant. Variants differ in how they protect body lines that start with "From "."""
 
-    MBOXO = "mboxo"  # a ">" before it
-    MBOXRD = "mboxrd"  # also before ">From ", ">>From " and so on
-    MBOXCL = "mboxcl"  # as mboxo, with a Content-Length
-    MBOXCL2 = "mboxcl2"  # the Content-Length alone
+    MBOXO = "mboxo"  # Prefixes ">" to such lines.
+    MBOXRD = "mboxrd"  # Also prefixes ">" to ">From ", ">>From " and so on.
+    MBOXCL = "mboxcl"  # Like mboxo, plus a Content-Length field.
+    MBOXCL2 = "mboxcl2"  # Uses only a Content-Length field.
 
 
 class Format(enum.StrEnum):
-    """As what mail is exported."""
+    """A file format in which mail can be exported."""
 
     MBOX = "mbox"
     MAILDIR = "maildir"
@@ -77,18 +79,19 @@ class Format(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A line of the index: what is known of one message beside its bytes.
+    """One line of an export index, with the metadata of a message or a mailbox.
 
-    file: below the index; number: in an mbox, from 1; end_bytes: where that message ends there.
+    `file` is relative to the directory of the index. In an mbox file, `number` is the position of
+    the message, starting at 1, and `end_bytes` is the offset at which it ends.
 
-    Without a message_id it is a mailbox: its mbox or its folder, and the next UID. An empty one has
-    no other line.
+    An entry without a `message_id` describes a mailbox: `file` is its mbox file or directory, and
+    `uid` is its next UID. An empty mailbox has only this entry.
     """
 
     file: str
     size_bytes: int
     sha256: str
-    mailbox: tuple[str, ...]  # names from the top
+    mailbox: tuple[str, ...]  # The path components, starting at the top level.
     role: int = 0
     number: int = 0
     end_bytes: int = 0
@@ -101,7 +104,7 @@ class Entry:
     uid_validity: int = 0
     uid: int = 0
     account: str = ""
-    account_created_ms: int = 0  # an account that was made again is another one
+    account_created_ms: int = 0  # Distinguishes a recreated account from its predecessor.
 
     def to_line(self) -> str:
         return (
@@ -110,23 +113,24 @@ class Entry:
 
     @classmethod
     def from_line(cls, line: str) -> Entry:
-        """Raises ValueError or TypeError for what to_line did not make. Fields that a later version
-        adds are ignored.
+        """Parse a line of an export index, ignoring fields that a later version has added.
+
+        Raises ValueError or TypeError if the line is malformed.
         """
         read = json.loads(line)
         if not isinstance(read, dict):
-            raise TypeError("not an object")
+            raise TypeError("the line is not a JSON object")
         values = {name: value for name, value in read.items() if name in _FIELDS}
         for name in ("mailbox", "keywords"):
             values[name] = tuple(map(str, values.get(name, ())))
         for name in ("file", "sha256", "message_id", "mailbox_id", "account"):
             if not isinstance(values.get(name, ""), str):
-                raise TypeError(f"{name} is no text")
+                raise TypeError(f"{name} is not a string")
         if values.get("file", "").startswith("/") or ".." in values.get("file", "").split("/"):
-            raise ValueError("the file is not in the folder")
+            raise ValueError("the file path points outside the export directory")
         for name, each in _FIELDS.items():
             if each.type == "int" and not isinstance(values.get(name, 0), int):
-                raise TypeError(f"{name} is no number")
+                raise TypeError(f"{name} is not an integer")
         return cls(**values)
 
 
@@ -137,7 +141,10 @@ _FIELDS = {each.name: each for each in dataclasses.fields(Entry)}
 
 
 def mbox_message(raw: bytes, internal_time_ms: int, flags: bytes = b"") -> bytes:
-    """A message as it stands in an mbox. flags: lines of mbox_flags, which stand before it."""
+    """Format a message for an mbox file, with its "From " line and mboxrd quoting.
+
+    `flags` holds header lines from `format_mbox_flags`, which are inserted before the message.
+    """
     when = time.asctime(time.gmtime(max(0, internal_time_ms) // 1000))
     separator = b"From %b %b\n" % (SEPARATOR_SENDER.encode(), when.encode())
     if b"\r\n" in raw[: raw.find(b"\n") + 1]:
@@ -146,9 +153,10 @@ def mbox_message(raw: bytes, internal_time_ms: int, flags: bytes = b"") -> bytes
 
 
 def mbox_flags(keywords: tuple[str, ...], deleted: bool) -> bytes:
-    """Flags as mutt, Dovecot and Thunderbird read them; nothing for a message without any.
+    """Return the header lines from which mutt, Dovecot and Thunderbird read flags in an mbox.
 
-    Thunderbird has no flag Deleted that leaves a message in sight.
+    The result is empty if the message has no flags. The Deleted flag is not set for Thunderbird,
+    which would hide the message.
     """
     if not keywords and not deleted:
         return b""
@@ -167,16 +175,22 @@ def mbox_flags(keywords: tuple[str, ...], deleted: bool) -> bytes:
 
 
 def without_old_flags(raw: bytes, keywords: tuple[str, ...], deleted: bool) -> bytes:
-    """For an mbox. Mail that came from one still tells the flags that it had there."""
+    """Rename the flag header fields of a message if they contradict its current flags.
+
+    A message that was imported from an mbox file still contains the flags that it had there.
+    """
     fields = header.fields(raw)
-    fields.pop(b"x-gmail-labels", None)  # no mail program reads them
+    fields.pop(b"x-gmail-labels", None)  # No mail client reads this field.
     told = marks.read(fields)
     stale = {each.lower() for each in told.keywords}.difference(keywords)
     return marks.masked(raw) if stale or told.left_out or told.deleted > deleted else raw
 
 
 def as_delivered(found: bytes, entry: Entry) -> bytes | None:
-    """A message of an mbox without what the export did to it. None: it has other bytes."""
+    """Undo the changes that an mbox export made to a message, and return the original bytes.
+
+    Return None if the result does not match the SHA-256 in the index entry.
+    """
     for each in (found, marks.unmasked(found)):
         raw = each[max(0, len(each) - entry.size_bytes) :]
         if hashlib.sha256(raw).hexdigest() == entry.sha256:
@@ -202,9 +216,9 @@ def maildir_name(
     deleted: bool,
     letters: Sequence[str] = (),
 ) -> str:
-    """The name of a message's file in cur, with its flags.
+    """Return the name of a message's file in the cur directory of a Maildir, including its flags.
 
-    letters: the keywords that a to z stand for in this folder (dovecot-keywords).
+    `letters` lists the keywords that a to z stand for in this Maildir, as in dovecot-keywords.
     """
     flags = "".join(flag for flag, keyword in _FLAGS.items() if keyword in keywords)
     if deleted:
@@ -214,7 +228,7 @@ def maildir_name(
 
 
 def maildir_folder(mailbox: tuple[str, ...]) -> str:
-    """Where a mailbox lies in a Maildir (Maildir++); the INBOX is the Maildir itself."""
+    """Return the Maildir++ directory name of a mailbox. INBOX is the top-level directory, "."."""
     if mailbox == (INBOX,):
         return "."
     parts = (_MAILDIR_UNSAFE.sub(lambda it: f"\\{ord(it[0]):02x}", each) for each in mailbox)
@@ -222,26 +236,33 @@ def maildir_folder(mailbox: tuple[str, ...]) -> str:
 
 
 def file_name(mailbox: tuple[str, ...]) -> str:
-    """A mailbox' path as one name of a file, for people to read."""
+    """Return a readable file name for a mailbox path, with its components joined by dots."""
     parts = (_UNSAFE.sub(lambda it: f"%{ord(it[0]):02X}", each) for each in mailbox)
     return _fitting(".".join(parts), mailbox)
 
 
 def thunderbird_name(name: str) -> str:
-    """It shows the name of the file. So dots stay, unless it would pass over the file then."""
+    """Return the file name of a mailbox in Thunderbird's layout.
+
+    Thunderbird displays the file name, so dots are only escaped if they would make it ignore the
+    file.
+    """
     safe = file_name((name,))
     return safe if _HIDDEN_FROM_THUNDERBIRD.search(name) else safe.replace("%2E", ".")
 
 
 def account_folder(account: str) -> str:
-    """For one of several accounts. Dots stay, since most are addresses."""
+    """Return the directory name of an account in an export of several accounts.
+
+    Dots are kept, because most account names are email addresses.
+    """
     return (
         file_name((account,)).replace("%2E", ".") if account.strip(".") else file_name((account,))
     )
 
 
 def _fitting(name: str, mailbox: tuple[str, ...]) -> str:
-    """The name, or what a file system takes of it and a digest of the whole."""
+    """Return a file name unchanged, or truncated with a hash of the mailbox if it is too long."""
     if len(name.encode()) <= NAME_MAX_CHARS:
         return name
     digest = hashlib.sha256(repr(mailbox).encode()).hexdigest()[:16]
@@ -250,9 +271,9 @@ def _fitting(name: str, mailbox: tuple[str, ...]) -> str:
 
 
 def write_file(path: Path, raw: bytes, temporary: Path, time_ms: int | None = None) -> None:
-    """Whole or not at all: under another name first. For its owner only.
+    """Write a file atomically through a temporary file, readable only by its owner.
 
-    time_ms: the file's own, which Dovecot and others take for when a message was received.
+    `time_ms` becomes the modification time, which Dovecot and others use as the received date.
     """
     private.make_folder(temporary.parent)
     private.make_folder(path.parent)
@@ -264,17 +285,17 @@ def write_file(path: Path, raw: bytes, temporary: Path, time_ms: int | None = No
 
 
 def set_time(path: Path, time_ms: int) -> None:
-    """The time of its last change, as far as file systems go back."""
+    """Set the modification time of a file. Times before 1970 are clamped to the Unix epoch."""
     time_ns = max(0, time_ms) * 1_000_000
     if path.stat().st_mtime_ns != time_ns:
         os.utime(path, ns=(time_ns, time_ns))
 
 
-# ---- the index -----------------------------------------------------------------------------------
+# ---- The index -----------------------------------------------------------------------------------
 
 
 def entries_of(path: Path, problems: list[str]) -> Iterator[Entry]:
-    """The lines of an index, if it is there. Those that cannot be read are added to problems."""
+    """Yield the entries of an index file if it exists, and report invalid lines in `problems`."""
     if path.is_file():
         with path.open(encoding="utf-8", errors="replace") as file:
             for number, line in enumerate(file, start=1):
@@ -286,9 +307,9 @@ def entries_of(path: Path, problems: list[str]) -> Iterator[Entry]:
 
 @dataclass(slots=True)
 class Index:
-    """What an index.jsonl holds. `problems` are lines that cannot be read."""
+    """The parsed content of an export's index.jsonl. `problems` describes its invalid lines."""
 
-    entries: dict[tuple[str, int], Entry] = field(default_factory=dict)  # by file and number
+    entries: dict[tuple[str, int], Entry] = field(default_factory=dict)  # Keyed by file and number.
     problems: list[str] = field(default_factory=list)
 
     @classmethod
@@ -301,7 +322,7 @@ class Index:
         return index
 
     def forget(self, file: str) -> None:
-        """An mbox that begins again was written anew: what stands before of it is void."""
+        """Drop all entries of an mbox file. A new first entry means that the file was rewritten."""
         number = 1
         while self.entries.pop((file, number), None):
             number += 1

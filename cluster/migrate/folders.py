@@ -1,4 +1,4 @@
-"""Names of folders: modified UTF-7, and which of them say what a folder is for."""
+"""Converts the mailbox names found on disk or on IMAP servers, and infers their special use."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ _NO_UTF_8 = re.compile("[\udc80-\udcff]")
 
 
 def decoded(name: str) -> str:
-    """A name in modified UTF-7 (RFC 3501 section 5.1.3) as people read it.
+    """Decode a mailbox name from modified UTF-7 (RFC 3501 section 5.1.3) into Unicode.
 
-    What is not of that form stays as it is: some programs write UTF-8.
+    Text that is not valid modified UTF-7 is kept, because some programs write UTF-8.
     """
     return utf7.decode_leniently(unicodedata.normalize("NFC", readable(name)))
 
 
 def readable(name: str) -> str:
-    """Of a file. What is no UTF-8 is taken for Latin-1, as old systems wrote it."""
+    """Return a file name with its invalid UTF-8 bytes read as Latin-1, which older systems used."""
     return _NO_UTF_8.sub(lambda byte: chr(ord(byte[0]) & 0xFF), name)
 
 
 def encoded(name: str) -> str:
-    """A name in modified UTF-7, as IMAP and Maildir++ have it."""
+    """Encode a mailbox name in modified UTF-7, as IMAP and Maildir++ require."""
     return utf7.encode(name)

@@ -1,7 +1,7 @@
-"""What mail programs write into the headers of an mbox about each message: flags, keywords, labels.
+"""Reads the flags, keywords and labels that mail software writes into the headers of an mbox.
 
-Dovecot, mutt, Pine and procmail: Status, X-Status, X-Keywords. Thunderbird: X-Mozilla-Status, in
-hexadecimal digits, and X-Mozilla-Keys. Gmail Takeout: X-Gmail-Labels.
+Dovecot, mutt, Pine and procmail use Status, X-Status and X-Keywords. Thunderbird uses the
+hexadecimal X-Mozilla-Status and X-Mozilla-Keys. Gmail Takeout uses X-Gmail-Labels.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from mailraft.cluster.migrate import folders, header
 
 LABELS_MAX_CHARS = 64 * 1024
 
-# Fields that change while the message stays the same.
+# Mail software modifies these fields in a stored message.
 _CHANGING = re.compile(
     rb"^(?:content-length|lines|status|x-(?:status|keywords|uid|imap|imapbase|evolution|gmail-labels"
     rb"|mozilla-status2?|mozilla-keys))[ \t]*:.*(?:\n[ \t].*)*(?:\n|\Z)",
@@ -28,18 +28,18 @@ _QUOTES = re.compile(rb"^>+(?=From )", re.MULTILINE)
 _FLAG_FIELD = rb"(?=(?:X-Former-)*(?i:status|x-status|x-keywords|x-mozilla-(?:status2?|keys)):)"
 _TO_MASK = re.compile(rb"^" + _FLAG_FIELD, re.MULTILINE)
 _MASKED = re.compile(rb"^X-Former-" + _FLAG_FIELD, re.MULTILINE)
-# Ticket systems and filters write words into fields of these names.
+# Ticket systems and filters use the same field names for words, which must not be read as flags.
 _STATUS = re.compile(r"[ROAFTDNUr ]*")
-# What Dovecot, mutt, elm and UW IMAP agree upon.
+# Dovecot, mutt, elm and UW IMAP agree on these letters.
 _LETTERS = {"R": "$seen", "A": "$answered", "F": "$flagged", "T": "$draft", "r": "$answered"}
 _MOZILLA = {0x0001: "$seen", 0x0002: "$answered", 0x0004: "$flagged", 0x1000: "$forwarded"}
 _MOZILLA_EXPUNGED = 0x0008
-_MOZILLA_DELETED = 0x0020_0000  # in the second field
+_MOZILLA_DELETED = 0x0020_0000  # In X-Mozilla-Status2.
 _NOT_IN_KEYWORDS = re.compile(r"[^!-~]|[(){\]%*\"\\]")
 _IMAP_BASE = re.compile(rb"\d+ +\d+")
 _PINE_SUBJECT = b"DON'T DELETE THIS MESSAGE -- FOLDER INTERNAL DATA"
 
-# Labels of Gmail that are no folders, and its inbox, in the languages of its larger countries.
+# These are Gmail's labels that are not folders, and its inbox, in the most common languages.
 _OPENED = "opened; geöffnet; ouvert; abierto; abiertos; aberto; aperto; aperti; geopend; öppnade"
 _UNREAD = (
     "unread; ungelesen; non lus; non lu; no leídos; no leído; não lidas; da leggere; ongelezen"
@@ -59,7 +59,11 @@ _CATEGORY = ("category ", "kategorie", "catégorie", "categoría", "categoria", 
 
 @dataclass(frozen=True, slots=True)
 class Marks:
-    """left_out: why a program does not show the message any more. folders: empty if not told."""
+    """The flags and folders that the header fields of a message in an mbox file record.
+
+    `left_out` is the reason why the mail client hides the message, or empty if it shows it.
+    `folders` holds the paths derived from Gmail labels, if there are any.
+    """
 
     keywords: tuple[str, ...] = ()
     deleted: bool = False
@@ -68,7 +72,10 @@ class Marks:
 
 
 def digest(raw: bytes) -> bytes:
-    """Of the message without what its program changes in it: the same in every copy of the file."""
+    """Hash a message without the header fields and "From " quoting that mail software modifies.
+
+    The result is the same in every version of the file that contains the message.
+    """
     end = header.end_of(raw)
     lasting = _CHANGING.sub(b"", raw[:end]) + raw[end:]
     if b">From " in lasting:
@@ -77,7 +84,7 @@ def digest(raw: bytes) -> bytes:
 
 
 def masked(raw: bytes) -> bytes:
-    """With other names for the fields that tell flags: programs take no notice of them then."""
+    """Prefix the flag header fields of a message with "X-Former-", so that clients ignore them."""
     end = header.end_of(raw)
     return _TO_MASK.sub(b"X-Former-", raw[:end]) + raw[end:]
 
@@ -88,21 +95,24 @@ def unmasked(raw: bytes) -> bytes:
 
 
 def uids(fields: dict[bytes, bytes]) -> tuple[int, int]:
-    """UIDVALIDITY and UIDNEXT, which Dovecot and Pine write into the first message. 0: none."""
+    """Return the UIDVALIDITY and UIDNEXT that Dovecot and Pine store in an mbox's first message.
+
+    Both are 0 if the header has neither X-IMAPbase nor X-IMAP.
+    """
     base = (fields.get(b"x-imapbase") or fields.get(b"x-imap", b"")).split()
     return (uid_of(base[0]), uid_of(base[1]) + 1) if len(base) > 1 else (0, 0)
 
 
 def uid_of(text: str | bytes) -> int:
-    """0 for what is none."""
+    """Parse a UID or UIDVALIDITY, and return 0 if it is invalid."""
     number = int(text) if text.isascii() and text.isdigit() and len(text) <= 10 else 0
     return number if number < 2**32 - 1 else 0
 
 
 def read(fields: dict[bytes, bytes]) -> Marks:
-    """What is told of a message. fields: of its header, by their names in lower case."""
+    """Return the flags and labels recorded in header fields, which are given by lower-case name."""
     if fields.get(b"subject", b"") == _PINE_SUBJECT or _IMAP_BASE.match(fields.get(b"x-imap", b"")):
-        return Marks(left_out="a mail program's own notes")
+        return Marks(left_out="internal folder data of a mail client")
     told = (_text(fields, b"status"), _text(fields, b"x-status"))
     status = "".join(filter(_STATUS.fullmatch, told))
     keywords = {keyword for letter, keyword in _LETTERS.items() if letter in status}
@@ -123,12 +133,14 @@ def read(fields: dict[bytes, bytes]) -> Marks:
 
 
 def keyword_of(name: str) -> str:
-    """A name as a keyword, without the characters that IMAP does not allow in one."""
+    """Convert a tag name into an IMAP keyword, replacing the characters that IMAP does not
+    allow.
+    """
     return _NOT_IN_KEYWORDS.sub("_", folders.encoded(name))
 
 
 def _labels(text: str) -> tuple[set[str], tuple[tuple[str, ...], ...]]:
-    """The keywords and the mailboxes that labels of Gmail stand for. A slash is a level."""
+    """Convert an X-Gmail-Labels value into keywords and mailbox paths. Slashes separate levels."""
     labels = [
         each.strip() for each in next(csv.reader([" ".join(text.split())[:LABELS_MAX_CHARS]]), [])
     ]

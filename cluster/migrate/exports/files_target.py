@@ -1,4 +1,4 @@
-"""Exports each message as a file: a Maildir as Dovecot has it, or folders of .eml files."""
+"""Export formats with one file per message: a Dovecot Maildir, or directories of .eml files."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from mailraft.cluster.migrate.files import Entry
 from mailraft.cluster.migrate.sources import maildir
 
 KEYWORDS_NAME, UIDS_NAME = "dovecot-keywords", "dovecot-uidlist"
-KEYWORDS_MAX = 26  # a to z
-# They have letters of their own everywhere.
+KEYWORDS_MAX = 26  # Maildir stores keywords as the letters a to z.
+# These flags have standard Maildir letters and need no keyword letter.
 _FLAGS = {"$answered", "$draft", "$flagged", "$seen"}
 
 
 class EmlTarget(Target):
-    """Flags are in the index alone."""
+    """An export target with a directory of .eml files per mailbox. Flags are only in the index."""
 
     def _is_name(self, file: str) -> bool:
         return file.endswith(MESSAGE_SUFFIX)
@@ -34,7 +34,7 @@ class EmlTarget(Target):
         return Path(entry.file).parent.as_posix() if entry.message_id else entry.file
 
     def _name(self, entry: Entry) -> str:
-        """Of the file, below the mailbox' folder."""
+        """Return the path of a message's file, relative to the directory of its mailbox."""
         return f"{entry.uid:010d}-{entry.message_id}{MESSAGE_SUFFIX}"
 
     def _update(
@@ -71,9 +71,10 @@ class EmlTarget(Target):
 
 
 class MaildirTarget(EmlTarget):
-    """Maildir++, with the keywords, UIDs and subscriptions that Dovecot keeps in it.
+    """An export target in Maildir++ format, with Dovecot's keyword, UID and subscription files.
 
-    Programs that open a Maildir rename its files. So they are found by the start of their names.
+    Software that opens a Maildir renames its files, so files are identified by the unique prefix of
+    their names.
     """
 
     def _read(self) -> list[Entry]:
@@ -122,7 +123,7 @@ class MaildirTarget(EmlTarget):
         if folder != self.folder:
             mailfiles.write_file(folder / "maildirfolder", b"", folder / "tmp/maildirfolder")
         used = {name for each in wanted for name in each.keywords}
-        # Letters keep their meaning while there is room: a Dovecot may have read them.
+        # Letters keep their meaning until they run out, because Dovecot may already have read them.
         had = [each.lower() for each in maildir.keyword_letters(folder).values()]
         self._letters = had + sorted(used - _FLAGS - set(had))
         while self._letters and self._letters[-1] not in used:
@@ -131,7 +132,9 @@ class MaildirTarget(EmlTarget):
             self._letters = [each for each in self._letters if each in used]
         if more := ", ".join(self._letters[KEYWORDS_MAX:]):
             where = "/".join(mailbox.mailbox)
-            self.notes.append(f"{where}: no letter is left for {more}: they are in the index alone")
+            self.notes.append(
+                f"{where}: Maildir allows only 26 keywords; these are only in the index: {more}"
+            )
             del self._letters[KEYWORDS_MAX:]
         names = self.spell(self._letters)
         lines = "".join(f"{number} {name}\n" for number, name in enumerate(names))
@@ -141,7 +144,7 @@ class MaildirTarget(EmlTarget):
     def _write(self, mailbox: Entry, found: list[tuple[Entry, bytes]]) -> list[Entry]:
         entries = super()._write(mailbox, found)
         for each in entries:
-            if (left := self._file_now(each.file)) != each.file:  # by a run that broke off
+            if (left := self._file_now(each.file)) != each.file:  # An interrupted run left it.
                 (self.folder / left).unlink(missing_ok=True)
         return entries
 
@@ -150,7 +153,11 @@ class MaildirTarget(EmlTarget):
             shutil.rmtree(place, ignore_errors=True)
 
     def _complete(self, subscribed: list[tuple[str, ...]]) -> None:
-        """The UIDs: clients of a Dovecot that takes over need not fetch their mail again."""
+        """Write Dovecot's UID lists and its subscriptions file.
+
+        With the UIDs preserved, clients need not download their mail again after Dovecot takes
+        over.
+        """
         messages = {
             mailbox_id: sorted(entries, key=lambda each: each.uid)
             for mailbox_id, entries in groupby(self._messages, key=lambda each: each.mailbox_id)

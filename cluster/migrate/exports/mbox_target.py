@@ -1,4 +1,4 @@
-"""Exports mailboxes as mbox files: one folder of them, or as Thunderbird has its own."""
+"""Export formats with one mbox file per mailbox: a flat directory, or Thunderbird's layout."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ from mailraft.cluster.migrate.files import HIDDEN_INDEX_NAME, MBOX_SUFFIX, Entry
 
 
 class MboxTarget(Target):
-    """New mail is appended. For any other change the file is written anew, beside the old one."""
+    """An export target with one mbox file per mailbox.
+
+    New messages are appended. For any other change, the file is rewritten under a temporary name
+    and then replaces the old one.
+    """
 
     def _is_name(self, file: str) -> bool:
         return file.endswith(MBOX_SUFFIX)
@@ -43,7 +47,7 @@ class MboxTarget(Target):
         private.make_folder(path.parent)
         temporary = self.folder / ".mbox.tmp"
         with open(temporary, "wb", opener=private.opener) as file:
-            # What a crash or another program left of the old file may be anything.
+            # A crash or another program may have altered the old file, so each message is verified.
             kept = ((now, self._raw(old, begins[old.number])) for old, now in pairs)
             whole = ((now, raw) for now, raw in kept if raw is not None)
             there = _append(file, mailbox, None, whole)
@@ -52,7 +56,10 @@ class MboxTarget(Target):
         return there
 
     def _raw(self, entry: Entry, begin: int) -> bytes | None:
-        """The message, if the file has it there."""
+        """Read a message from its offset in an mbox file.
+
+        Return None if it is missing or altered.
+        """
         path = self.folder / entry.file
         if not path.is_file():
             return None
@@ -76,7 +83,10 @@ class MboxTarget(Target):
 def _append(
     file: BinaryIO, mailbox: Entry, last: Entry | None, found: Iterable[tuple[Entry, bytes]]
 ) -> list[Entry]:
-    """last: the message before, which ends where the file does."""
+    """Append messages to an mbox file, sync the file, and return their index entries.
+
+    `last` is the entry of the message that currently ends the file, or None if the file is empty.
+    """
     end_bytes, number = (last.end_bytes, last.number) if last else (0, 0)
     entries = []
     for entry, raw in found:
@@ -90,12 +100,18 @@ def _append(
 
 
 def _flags(entry: Entry) -> bytes:
-    """Release 0.3.0 and earlier ones wrote none, and no account."""
+    """Return the header lines with the flags of a message in an mbox file.
+
+    An entry without an account comes from version 0.3.0 or earlier, which wrote no flags.
+    """
     return mailfiles.mbox_flags(entry.keywords, entry.deleted) if entry.account else b""
 
 
 def _is_whole(path: Path, begins: Iterable[int], end_bytes: int) -> bool:
-    """False where a run broke off, or another program changed the file."""
+    """Return whether an mbox file has the expected size and a "From " line at each offset.
+
+    This is false after an interrupted export, or if another program changed the file.
+    """
     if not path.is_file() or path.stat().st_size != end_bytes:
         return False
     with path.open("rb", buffering=0) as file:
@@ -103,7 +119,7 @@ def _is_whole(path: Path, begins: Iterable[int], end_bytes: int) -> bool:
 
 
 class ThunderbirdTarget(MboxTarget):
-    """What is below Work is in Work.sbd."""
+    """An mbox export in Thunderbird's layout, where the children of "Work" are in "Work.sbd"."""
 
     index_name = HIDDEN_INDEX_NAME
 
@@ -115,7 +131,7 @@ class ThunderbirdTarget(MboxTarget):
         return "/".join([*(f"{name}.sbd" for name in above), last])
 
     def _remove(self, place: Path) -> None:
-        """With the folders around it that are empty then, and what Thunderbird noted of it."""
+        """Remove an mbox file, Thunderbird's .msf summary of it, and parents that become empty."""
         super()._remove(place)
         place.with_name(f"{place.name}.msf").unlink(missing_ok=True)
         while place.parent != self.folder and not any(place.parent.iterdir()):

@@ -1,4 +1,4 @@
-"""The folder that an export writes, and how it is brought to what an account has."""
+"""The base class of export formats, which keeps a directory in sync with an account."""
 
 from __future__ import annotations
 
@@ -20,30 +20,33 @@ from mailraft.cluster.migrate.files import (
     write_file,
 )
 
-_OTHER_FOLDER = "name another folder"
+_OTHER_FOLDER = "export to a different directory"
 
 
 class Target(ABC):
-    """What its index names is there. A run that broke off is continued: lines are appended to the
-    index as mail is written, and at the end it is written anew.
+    """An export directory with an index of the messages that have been written to it.
 
-    Only the methods at the end depend on the format.
+    Index lines are appended as messages are written, so an interrupted export can resume. The index
+    is rewritten at the end of a run. Subclasses implement the abstract methods for their format.
     """
 
     index_name = INDEX_NAME
 
     def __init__(self, folder: Path) -> None:
-        """Raises SettingsError for a folder that holds something else, or is written to."""
+        """Create or open the export directory, lock it and read its index.
+
+        Raises SettingsError if it contains other files or another export is writing to it.
+        """
         self.folder, self._index = folder, folder / self.index_name
         self.changed = self.removed = 0
         self.notes: list[str] = []
-        # Restores the user's spelling of keywords, which the index holds in lower case.
+        # This restores the user's spelling of keywords, which the index holds in lower case.
         self.spell: Callable[[Iterable[str]], list[str]] = list
         self._messages: list[Entry] = []
         self._mailboxes: list[Entry] = []
         for path in (folder, *folder.parents):
             if path.exists() and not path.is_dir():
-                raise SettingsError(f"{path} is no folder", _OTHER_FOLDER)
+                raise SettingsError(f"{path} is not a directory", _OTHER_FOLDER)
         private.make_folder(folder)
         self._lock = os.open(folder, os.O_RDONLY)
         try:
@@ -51,7 +54,9 @@ class Target(ABC):
             self.before = self._read()
         except BlockingIOError:
             self.close()
-            raise SettingsError(f"another export writes to {folder}", "wait for its end") from None
+            raise SettingsError(
+                f"another export is writing to {folder}", "wait for it to finish"
+            ) from None
         except BaseException:
             self.close()
             raise
@@ -68,18 +73,23 @@ class Target(ABC):
         there = {each.name for each in self.folder.iterdir()}
         indexes = there & {INDEX_NAME, HIDDEN_INDEX_NAME}
         if there and not indexes:
-            raise SettingsError(f"{self.folder} is not empty, and no export", _OTHER_FOLDER)
+            raise SettingsError(
+                f"{self.folder} is not empty and does not contain an export", _OTHER_FOLDER
+            )
         index = Index.read(self._index)
         entries = list(index.entries.values())
         mine = all(self._is_name(each.file) for each in entries if each.message_id)
         if not mine or indexes - {self.index_name}:
             raise SettingsError(f"{self.folder} was exported in another format", _OTHER_FOLDER)
-        if index.problems or not there:  # a crash cut a line short; or it is new
+        if index.problems or not there:  # A crash truncated a line, or the export is new.
             self._write_index(entries)
         return entries
 
     def follow(self, mailbox: Entry, wanted: list[Entry]) -> list[Entry]:
-        """Brings what is there of a mailbox to what it is now. Returns the messages to be added."""
+        """Update the exported copy of a mailbox, and return the messages that must still be added.
+
+        `wanted` holds the entries of all messages that the mailbox has now.
+        """
         mailbox = replace(mailbox, file=self._place(mailbox.mailbox))
         before = self._before.get(mailbox.mailbox_id, {})
         pairs = []
@@ -96,7 +106,9 @@ class Target(ABC):
         return [each for each in wanted if each.uid not in uids]
 
     def add(self, found: list[tuple[Entry, bytes]]) -> None:
-        """Messages of the mailbox that was followed last, and then their lines in the index."""
+        """Write messages to the mailbox that was synchronized last, and append them to the
+        index.
+        """
         entries = self._write(
             self._mailboxes[-1],
             [(replace(each, sha256=hashlib.sha256(raw).hexdigest()), raw) for each, raw in found],
@@ -105,7 +117,11 @@ class Target(ABC):
         self._messages += entries
 
     def finish(self, subscribed: list[tuple[str, ...]], *, whole: bool) -> None:
-        """Removes what is gone. whole: every mailbox of the account was followed."""
+        """Remove the files of deleted messages and mailboxes, and rewrite the index.
+
+        `whole` means that every mailbox of the account was exported. Otherwise the mailboxes that
+        this run did not visit are kept.
+        """
         followed = {each.mailbox_id for each in self._mailboxes}
         others = [each for each in self.before if each.mailbox_id not in followed]
         if whole:
@@ -128,38 +144,42 @@ class Target(ABC):
         with open(self._index, "a", encoding="utf-8", opener=private.opener) as file:
             file.writelines(each.to_line() for each in entries)
 
-    # ---- by format
+    # ---- Methods that depend on the format -------------------------------------------------------
 
     @abstractmethod
     def _is_name(self, file: str) -> bool:
-        """Whether an export in this format has a message in a file of such a name."""
+        """Return whether this export format could store a message in a file with this name."""
 
     @abstractmethod
     def _place(self, mailbox: tuple[str, ...]) -> str:
-        """The file or folder for a mailbox."""
+        """Return the relative path of the file or directory in which a mailbox is to be stored."""
 
     @abstractmethod
     def _place_of(self, entry: Entry) -> str:
-        """The file or folder where the mailbox of an entry is."""
+        """Return the relative path of the file or directory that holds an index entry's mailbox."""
 
     @abstractmethod
     def _update(
         self, mailbox: Entry, pairs: list[tuple[Entry, Entry]], wanted: list[Entry]
     ) -> list[Entry]:
-        """Makes the mailbox if need be. pairs: messages as they are in the index, and as they are
-        now. Returns those of them that are there.
+        """Create a mailbox on disk if necessary, and update its previously exported messages.
+
+        `pairs` holds the old index entry and the current entry of each such message. Return the
+        entries of the messages that are still intact on disk.
         """
 
     @abstractmethod
     def _write(self, mailbox: Entry, found: list[tuple[Entry, bytes]]) -> list[Entry]:
-        """Returns the entries with their files."""
+        """Write new messages to a mailbox on disk, and return their entries with the file names
+        set.
+        """
 
     @abstractmethod
     def _remove(self, place: Path) -> None:
-        """A mailbox that is gone, unless somebody else put something there."""
+        """Remove the file or directory of a deleted mailbox, unless it contains foreign files."""
 
     def _complete(self, subscribed: list[tuple[str, ...]]) -> None:  # noqa: B027  # most have none
-        """Writes what other programs look for beside the mail."""
+        """Write the metadata files that other mail software expects next to the messages."""
 
 
 def _is_changed(old: Entry, now: Entry) -> bool:

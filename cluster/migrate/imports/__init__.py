@@ -1,1 +1,1 @@
-"""Brings the mail of a source into an account, and follows it from run to run."""
+"""Imports mail from a source into an account. Later runs apply only the changes."""

@@ -1,4 +1,4 @@
-"""The account that an import goes to, with what all its parts need."""
+"""The destination account of an import, together with the import's client, state and report."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mailraft.cluster.migrate.imports.report import Report
 from mailraft.cluster.migrate.imports.state import State
 from mailraft.v1 import message_pb2
 
-IDS_MAX = 200  # in a call: a node answers nobody else meanwhile
+IDS_MAX = 200  # IDs per request. A node serves no other client while it reads them.
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,7 @@ class Account:
     report: Report
 
     async def messages(self, ids: Iterable[str]) -> dict[str, message_pb2.Message]:
-        """Those of them that exist."""
+        """Return the messages with the given IDs, by ID, omitting those that no longer exist."""
         asked = list(dict.fromkeys(ids))
         found: dict[str, message_pb2.Message] = {}
         for start in range(0, len(asked), IDS_MAX):
@@ -35,5 +35,5 @@ class Account:
 
 
 def uid_in(memberships: Iterable[message_pb2.Membership], mailbox_id: str) -> int:
-    """0: the message is not in that mailbox."""
+    """Return the UID that a message has in a mailbox, or 0 if it is not in that mailbox."""
     return next((each.uid for each in memberships if each.mailbox_id == mailbox_id), 0)

@@ -1,7 +1,7 @@
-"""Brings mail from a source into an account: each message once, however often it is run.
+"""Imports mail from a source into an account, storing each message once across repeated runs.
 
-A later run brings what came since. Flags that changed and messages that were moved follow; what the
-source has no longer is expunged if that is asked for.
+A later run imports new messages and applies flag changes and moves. On request, it also expunges
+the messages that are no longer in the source.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from mailraft.cluster.migrate.imports.writer import Arrival, Change, Writer
 from mailraft.cluster.migrate.sources.source import Folder, Found, LeftOut, Message, Note, Source
 from mailraft.cluster.progress import Progress
 
-# What is read before something is sent.
+# This much is buffered before it is written to the account.
 WAITING_MAX, WAITING_MAX_BYTES = 500, 8 * 1024 * 1024
-LATE_MAX = 10_000  # messages that wait for the end, since their UIDs are taken
+LATE_MAX = 10_000  # Messages that are deferred to the end because their UIDs are already taken.
 
 Step = Callable[[], Awaitable[object]]
 
@@ -41,7 +41,11 @@ class Importer:
         mailbox: str,
         bar: Progress,
     ) -> None:
-        """mailbox: for all mail: its id, its path, or INBOX. Empty: as the source has it."""
+        """Prepare an import from a source into an account.
+
+        `mailbox` is the ID, the path or "INBOX" of a single mailbox that receives all mail. If it
+        is empty, the folder structure of the source is kept.
+        """
         self.report = Report()
         self._account = Account(client, account, state, self.report)
         self._source, self._mailbox, self._bar = source, mailbox, bar
@@ -49,7 +53,11 @@ class Importer:
     async def run(
         self, *, expunge: bool = False, keep_uids: bool = False, again: bool = False
     ) -> Report:
-        """expunge: remove what the source has no longer. again: bring what was expunged here."""
+        """Run the import and return its report.
+
+        `expunge` removes the messages that are no longer in the source. `keep_uids` preserves the
+        UIDs of the source. `again` reimports the messages that were expunged from the account.
+        """
         account, only = self._account, None
         if self._mailbox:
             only = await account.client.find_mailbox(account.name, self._mailbox)
@@ -68,7 +76,11 @@ class Importer:
 
 @dataclass(slots=True)
 class _Waiting:
-    """What was read and is not sent yet. keys: of all of it. moved: that those had before."""
+    """The messages and changes that have been read but not yet written to the account.
+
+    `keys` holds the source keys of all of them. `moved` holds the previous keys of those that were
+    moved or renamed.
+    """
 
     keys: set[str] = field(default_factory=set)
     moved: set[str] = field(default_factory=set)
@@ -78,7 +90,10 @@ class _Waiting:
 
 
 class _Reader:
-    """Finds out what is to be done for each message. whole: all of the source could be read."""
+    """Reads the source of an import and decides what to do with each message.
+
+    `is_complete` stays true as long as everything in the source could be read.
+    """
 
     def __init__(
         self, account: Account, source: Source, mailboxes: Mailboxes, bar: Progress
@@ -92,13 +107,16 @@ class _Reader:
         self.whole = True
 
     async def run(self) -> None:
-        """The source is read in a thread: it may be slow, and the client has calls to answer."""
+        """Read the source in a thread, and perform the resulting writes on the event loop.
+
+        Reading may block, and the client needs the event loop for its calls.
+        """
         steps = self._steps()
         while True:
             reading = asyncio.ensure_future(asyncio.to_thread(next, steps, None))
             try:
                 step = await asyncio.shield(reading)
-            except asyncio.CancelledError:  # the state must not be closed under the thread
+            except asyncio.CancelledError:  # The state must stay open until the thread ends.
                 self._interrupted.set()
                 await asyncio.gather(reading, return_exceptions=True)
                 raise
@@ -112,7 +130,7 @@ class _Reader:
         for place, arrivals in waiting.arrivals.items():
             await self._writer.add(place, arrivals)
 
-    # ---- in the thread
+    # ---- The following methods run in the reader thread. -----------------------------------------
 
     def _found(self) -> Iterator[Found]:
         for found in self._source:
@@ -121,14 +139,17 @@ class _Reader:
             yield found
 
     def _look_again(self) -> None:
-        """Notes what the source still has, to know what moved."""
+        """Mark every message that is still in the source as seen, so that moves can be detected."""
         with self._state.step():
             for found in self._found():
                 if isinstance(found, Message | LeftOut):
                     self._state.see(found.key)
 
     def _steps(self) -> Iterator[Step]:
-        """What is to be done, each before the next is asked for."""
+        """Read the source and yield async actions.
+
+        Each must finish before the next is requested.
+        """
         if not self._is_first:
             self._look_again()
         late: list[tuple[Message, Place]] = []
@@ -146,7 +167,7 @@ class _Reader:
             if known := self._state.get(found.key):
                 self._known(found, place, known)
             elif place.keeps_uids and 0 < found.uid < place.uid_next and len(late) < LATE_MAX:
-                late.append((found, place))  # now it would take the UID of the next one
+                late.append((found, place))  # Stored now, it would take the next message's UID.
             else:
                 self._new(found, place)
         for message, place in late:
@@ -176,7 +197,7 @@ class _Reader:
     def _known(self, message: Message, place: Place, known: Done) -> None:
         self._count(known)
         self._report.before += 1
-        self._state.see(known.key)  # the first look may have missed it
+        self._state.see(known.key)  # The first pass may have missed it.
         place.check(message.uid, known.uid)
         now = replace(known, keywords=message.keywords, deleted=message.deleted)
         if now != known:
@@ -191,7 +212,7 @@ class _Reader:
         waiting = self._waiting
         before = None if self._is_first else self._before(message, new.done, place)
         if before:
-            waiting.moved.add(before.key)  # it stands for one message only
+            waiting.moved.add(before.key)  # An old record can match only one message.
             self._report.before += 1
             self._report.changed += _shown(before) != _shown(new.done)
         if before and before.mailbox_id == place.id:
@@ -203,7 +224,7 @@ class _Reader:
             waiting.arrivals.setdefault(place, []).append(replace(new, before=before))
 
     def _before(self, message: Message, done: Done, place: Place) -> Done | None:
-        """What a message with a new key was until it was renamed or moved."""
+        """Return the earlier record of a message whose key changed by a rename or move, or None."""
         earlier = self._state.get(earlier_key(message.name))
         if earlier and earlier.size_bytes == done.size_bytes:
             return replace(done, key=earlier.key, message_id=earlier.message_id)
@@ -223,18 +244,18 @@ class _Reader:
         )
 
     def _read(self, message: Message, place: Place) -> Arrival | None:
-        """The message with its bytes; None for one that is gone, or skipped."""
+        """Read the bytes of a source message. Return None if it has disappeared or is skipped."""
         raw = None
         try:
             raw = message.read()
             if raw is None:
-                self._report.pass_over(message.name, "moved or deleted while the import ran")
+                self._report.pass_over(message.name, "moved or deleted during the import")
                 return None
             checked(raw, self._state.max_bytes)
         except CorpusError as error:
             self._report.found += 1
             self._report.skipped.append(f"{message.name}: {error.message}")
-            self.whole &= raw is not None  # else it may be one that moved
+            self.whole &= raw is not None  # An unreadable message may be one that was moved.
             return None
         received_ms = message.received_ms
         if received_ms is None:
@@ -259,7 +280,7 @@ def _shown(done: Done) -> tuple[object, ...]:
 
 
 def checked(raw: bytes, max_bytes: int) -> bytes:
-    """The message. Raises CorpusError for one that the store does not take."""
+    """Return a message unchanged, or raise CorpusError if it is empty or too large to store."""
     if not raw:
         raise CorpusError("empty")
     if len(raw) > max_bytes:

@@ -1,4 +1,4 @@
-"""After an import has read: what the source no longer has where it was."""
+"""The last step of an import, which handles messages that are no longer in their source folder."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ from mailraft.v1 import common_pb2
 
 
 async def clear(account: Account, *, whole: bool, expunge: bool, keep_uids: bool) -> None:
-    """whole: all of the source could be read. Else nothing is removed: it may only seem gone.
+    """Handle the previously imported messages that this run did not find in the source.
 
-    A message that the source and the account have in another folder was moved in two steps, or
-    while a run was reading. It leaves its old mailbox without being asked to.
+    A message that both the source and the account have in another folder was moved, either in two
+    steps or during a run, and is always removed from its old mailbox. Other missing messages are
+    removed only with `expunge`. Nothing is removed unless the entire source could be read
+    (`whole`), because a message may only appear to be missing.
     """
     state, report = account.state, account.report
     for page in state.unseen():
@@ -27,7 +29,7 @@ async def clear(account: Account, *, whole: bool, expunge: bool, keep_uids: bool
             others = [it for it in copies[each.key] if it.message_id in there]
             beside = [it for it in others if it.mailbox_id == each.mailbox_id]
             if any(it.message_id == each.message_id for it in beside):
-                shared.append(each)  # two labels of it went into one mailbox
+                shared.append(each)  # Two of its Gmail labels map to the same mailbox.
             elif len(others) > len(beside) or (
                 keep_uids and any(it.uid > each.uid for it in beside)
             ):
@@ -42,13 +44,20 @@ async def clear(account: Account, *, whole: bool, expunge: bool, keep_uids: bool
             for each in page if expunge else shared + moved:
                 state.forget(each.key)
     if report.gone and not expunge:
-        report.notes.append(f"{report.gone} are no longer in the source: --expunge removes them")
+        report.notes.append(
+            f"messages no longer in the source: {report.gone}; use --expunge to remove them"
+        )
     elif report.gone and not whole:
-        report.skipped.append("expunging: only when all of the source can be read")
+        report.skipped.append(
+            "--expunge: nothing was removed, because part of the source could not be read"
+        )
 
 
 async def _expunge(account: Account, gone: list[Done]) -> int:
-    """Those that are still in their mailbox: they may be in others too, and stay there."""
+    """Expunge messages from the mailbox that they were imported into, and return their number.
+
+    A message that is also in other mailboxes stays in those.
+    """
     places = {(each.message_id, each.mailbox_id) for each in gone}
     uids: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
     for message in (await account.messages(each.message_id for each in gone)).values():

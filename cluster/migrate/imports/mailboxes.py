@@ -1,4 +1,4 @@
-"""The mailbox for each folder of a source: made where it is missing, with its UIDs on request."""
+"""Maps the folders of an import source to mailboxes, creating them and optionally keeping UIDs."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from mailraft.wire import errors
 from mailraft.wire.limits import MAILBOX_DEPTH_MAX, MAILBOX_NAME_MAX_BYTES, MODSEQ_FLOOR_MAX
 
 INBOX_ROLE = int(MailboxRole.INBOX)
-# Files do not say which MODSEQ their server had reached. Servers count changes, so the time in
-# microseconds is above it, and also above that of an account that an earlier import has raised.
-# A mailbox below this value, which is a time in 2005, has not been raised yet.
+# Files do not record the MODSEQ that their server had reached. Servers count changes, so the
+# current time in microseconds is higher. It is also higher than a value set by an earlier import. A
+# mailbox below this value, which is a time in 2005, has not been raised yet.
 RAISED_MODSEQ_MIN = 2**50
 # The old server may stay in use after the import.
 MODSEQ_MARGIN = 2**32
@@ -35,44 +35,49 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 @dataclass(slots=True, eq=False)
 class Place:
-    """A folder's mailbox during one run."""
+    """The mailbox that receives the messages of one source folder during an import run."""
 
     folder: Folder
     id: str
-    uid_next: int  # of the mailbox, as last heard
+    uid_next: int  # The last known UIDNEXT of the mailbox.
     keeps_uids: bool = False
-    other_uids: int = 0  # messages that could not keep theirs
+    other_uids: int = 0  # The number of messages that could not keep their UIDs.
 
     def check(self, wanted: int, uid: int) -> None:
-        """wanted: a message's UID in the source. uid: here."""
+        """Count a message whose UID in the account differs from its UID in the source
+        (`wanted`).
+        """
         self.other_uids += self.keeps_uids and wanted not in (0, uid)
 
 
 class Mailboxes:
     def __init__(self, account: Account, only: mailbox_pb2.Mailbox | None, keep_uids: bool) -> None:
-        """only: the one that all mail goes to."""
+        """Prepare the mapping. If `only` is given, all mail goes to that mailbox."""
         self._account, self._client, self._keep_uids = account, account.client, keep_uids
         self._only = Place(Folder(()), only.id, only.uid_next) if only else None
         self._there: dict[tuple[str, ...], mailbox_pb2.Mailbox] = {}
         self._places: dict[tuple[str, ...], Place] = {}
-        # One value for the whole run, since every jump makes watchers of the account resynchronize.
+        # The whole run uses one value, because every jump makes the account's watchers
+        # resynchronize.
         self._modseq_floor = time.time_ns() // 1000
 
     async def look(self) -> None:
-        """What the account has now."""
+        """Load the current list of the account's mailboxes."""
         found = await self._client.list_mailboxes(self._account.name)
         paths = split_paths(found)
         self._there = {paths[each.id]: each for each in found}
         self._there[INBOX,] = next(each for each in found if each.role == INBOX_ROLE)
 
     def place_of(self, folder: Folder) -> Place | None:
-        """None: it has to be opened first."""
+        """Return the target mailbox of a source folder, or None if the folder is not yet opened."""
         return self._only or self._places.get(folder.path)
 
     async def open(self, folder: Folder) -> None:
         path = (INBOX,) if folder.role is MailboxRole.INBOX else _fitting(folder.path)
         if "/".join(path).upper() != _name(folder).upper():
-            self._account.report.notes.append(f"{_name(folder)!r} is called {'/'.join(path)!r}")
+            self._account.report.notes.append(
+                f"folder {_name(folder)!r} is imported as {'/'.join(path)!r}"
+            )
         role = role_of(path) if folder.role is None else folder.role
         mailbox = self._there.get(path) or await self._make(path, role, folder.subscribed)
         keeps_uids = self._keep_uids and await self._take_over(folder, mailbox)
@@ -81,7 +86,10 @@ class Mailboxes:
     async def _make(
         self, path: tuple[str, ...], role: MailboxRole, subscribed: bool
     ) -> mailbox_pb2.Mailbox:
-        """A role that another mailbox has stays there."""
+        """Create a mailbox and any missing parents.
+
+        If another mailbox already has the requested role, the new mailbox gets no role.
+        """
         above, parent = path[:-1], ""
         if above:
             parent = (self._there.get(above) or await self._make(above, role_of(above), True)).id
@@ -92,30 +100,33 @@ class Mailboxes:
             self._account.state.note_mailbox(self._there[path].id)
         except errors.MailboxRoleExistsError:
             return await self._make(path, MailboxRole.NONE, subscribed)
-        except errors.MailboxExistsError:  # made by somebody else meanwhile
+        except errors.MailboxExistsError:  # Another client has just created it.
             await self.look()
         return self._there[path]
 
     async def _take_over(self, folder: Folder, mailbox: mailbox_pb2.Mailbox) -> bool:
-        """Gives the mailbox the folder's UIDVALIDITY, or tells why not."""
+        """Give a mailbox the UIDVALIDITY of its source folder, and return whether that succeeded.
+
+        If it did not, the reason is added to the report.
+        """
         report = self._account.report
         if not folder.uid_validity:
-            report.pass_over(_name(folder), "the UIDs of folders that have none")
+            report.pass_over(_name(folder), "--keep-uids for folders without UIDs")
             return False
         try:
             await self._continue_above_source(folder, mailbox)
         except errors.MailboxNotEmptyError:
-            why = "the mailbox has had mail under another UIDVALIDITY"
+            why = "the mailbox has already held mail under a different UIDVALIDITY"
             report.skipped.append(f"the UIDs of {_name(folder)}: {why}")
             return False
         self._account.state.keep_uids()
         return True
 
     async def _continue_above_source(self, folder: Folder, mailbox: mailbox_pb2.Mailbox) -> None:
-        """Sets the folder's UIDVALIDITY and a MODSEQ above the source's in one command.
+        """Set the source folder's UIDVALIDITY and a MODSEQ above the source's in one command.
 
-        A client keeps its MODSEQ as long as the UIDVALIDITY stays (RFC 7162 section 3.1.2.1), and
-        would miss every change until the mailbox had reached that value again.
+        A client keeps its cached MODSEQ as long as the UIDVALIDITY is unchanged (RFC 7162 section
+        3.1.2.1). It would miss every change until the mailbox had reached that value again.
         """
         update = partial(self._client.update_mailbox, self._account.name, mailbox.id)
         uid_validity = None if mailbox.uid_validity == folder.uid_validity else folder.uid_validity
@@ -125,7 +136,7 @@ class Mailboxes:
         floor = max(self._modseq_floor, folder.highest_modseq + MODSEQ_MARGIN)
         try:
             await update(uid_validity=uid_validity, highest_modseq=min(floor, MODSEQ_FLOOR_MAX))
-        except (errors.FeatureNotEnabledError, errors.BadFieldError):  # the latter: a 0.4.0 node
+        except (errors.FeatureNotEnabledError, errors.BadFieldError):  # 0.4.0 raises the latter.
             if uid_validity is not None:
                 await update(uid_validity=uid_validity)
             if _MODSEQ_NOT_RAISED not in self._account.report.notes:
@@ -138,21 +149,26 @@ class Mailboxes:
             )
 
     async def skip_to(self, place: Place, uid: int) -> None:
-        """The next message there gets this UID, unless that is too late."""
+        """Raise the UIDNEXT of a mailbox to `uid`, if UIDs are kept and it is still lower."""
         if place.keeps_uids and uid > place.uid_next:
             now = await self._client.update_mailbox(self._account.name, place.id, uid_next=uid)
             place.uid_next = now.uid_next
 
     async def finish_uids(self) -> None:
-        """UIDs of mail that was expunged in the source are not given again."""
+        """Raise each UIDNEXT to that of the source, and report the UIDs that could not be kept.
+
+        This prevents reuse of the UIDs of messages that were expunged in the source.
+        """
         for place in self._places.values():
             await self.skip_to(place, place.folder.uid_next)
             if place.other_uids:
                 what = f"the UIDs of {place.other_uids} messages in {_name(place.folder)}"
-                self._account.report.skipped.append(f"{what}: other mail came there first")
+                self._account.report.skipped.append(
+                    f"{what}: other messages had already taken them"
+                )
 
     async def remove_left(self) -> None:
-        """Empty mailboxes that an import made for folders that were renamed or deleted since."""
+        """Delete empty mailboxes that an import created for folders that no longer exist."""
         above = {path[:end] for path in self._places for end in range(1, len(path))}
         left = {each.id for path, each in self._there.items() if path not in above}
         left -= {each.id for each in self._places.values()}
@@ -171,7 +187,7 @@ def _name(folder: Folder) -> str:
 
 
 def _fitting(path: tuple[str, ...]) -> tuple[str, ...]:
-    """What the store takes as a path. Levels that are too deep become one name."""
+    """Return a mailbox path that the store accepts. Levels beyond its limit are joined by dots."""
     if not path or path[0].upper() == INBOX:
         path = (INBOX, *path[1:])
     last = min(len(path), MAILBOX_DEPTH_MAX) - 1
@@ -179,7 +195,10 @@ def _fitting(path: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _fitting_name(name: str) -> str:
-    """Without control characters, and not too long. Two that are cut stay two."""
+    """Return a mailbox name without control characters and within the length limit.
+
+    A truncated name ends with a hash, so that different names stay different.
+    """
     raw = (_CONTROL.sub("_", name) or "_").encode("utf-8", "replace")
     if len(raw) <= MAILBOX_NAME_MAX_BYTES:
         return raw.decode()

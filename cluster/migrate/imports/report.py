@@ -1,4 +1,4 @@
-"""What an import tells when it ends."""
+"""The report that an import prints when it ends."""
 
 from __future__ import annotations
 
@@ -7,16 +7,20 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Report:
-    """Each message that was found is imported now, was before, or is skipped."""
+    """The counts and notes that an import reports.
+
+    Every message that was found is either imported by this run, was imported by an earlier run
+    (`before`), or is skipped.
+    """
 
     found: int = 0
     imported: int = 0
     before: int = 0
-    changed: int = 0  # of those before: by their flags or their mailbox
-    gone: int = 0  # that the source has no longer
-    expunged: int = 0  # of those that are gone
-    skipped: list[str] = field(default_factory=list)  # what should have come
-    # What nobody misses: names by the reason.
+    changed: int = 0  # Previously imported messages whose flags or mailbox changed.
+    gone: int = 0  # Previously imported messages that are no longer in the source.
+    expunged: int = 0  # The part of `gone` that was expunged.
+    skipped: list[str] = field(default_factory=list)  # Mail that could not be imported.
+    # The names of items that were ignored without any loss of mail, by reason.
     passed_over: dict[str, list[str]] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
 

@@ -1,4 +1,4 @@
-"""Before an import reads: holds what earlier runs noted against what the account has."""
+"""The first step of an import, which reconciles the state of earlier runs with the account."""
 
 from __future__ import annotations
 
@@ -11,7 +11,11 @@ from mailraft.wire import errors, tokens
 
 
 async def resume(account: Account, mailbox_id: str, *, again: bool) -> None:
-    """mailbox_id: that all mail goes to, if any. again: what was expunged here shall come again."""
+    """Select the import state for this account, and reconcile it with the account's content.
+
+    `mailbox_id` is the single mailbox that receives all mail, or empty. With `again`, messages that
+    were expunged from the account will be imported again.
+    """
     cluster = await account.client.cluster_map()
     found = await account.client.get_account(account.name)
     made = f"{found.created_time_ms}-{tokens.decode_etag(found.etag).creation_index}"
@@ -23,7 +27,9 @@ async def resume(account: Account, mailbox_id: str, *, again: bool) -> None:
 
 
 async def _of_earlier_release(account: Account) -> list[Done]:
-    """What release 0.3.0 or an earlier one imported, as far as this account has it."""
+    """Return the messages that version 0.3.0 or earlier imported and that are still in the
+    account.
+    """
     keys = account.state.earlier_keys()
     return [
         Done(keys[it.id], it.id, it.memberships[0].mailbox_id, b"", it.size_bytes, (), False)
@@ -32,20 +38,22 @@ async def _of_earlier_release(account: Account) -> list[Done]:
 
 
 async def _finish_last_run(account: Account) -> None:
-    """Finds out what became of the messages that were sent last, if their answer was lost."""
+    """Determine whether the last request of an interrupted run was committed, and record that."""
     request_id, sent = account.state.unanswered()
     if not sent:
         return
     try:
         done = await account.client.wait_committed(account.name, request_id)
     except errors.RequestIdTooOldError:
-        done = True  # perhaps: it is looked for
+        done = True  # The outcome is unknown, so search the mailbox.
     account.state.answered(sent, await _find(account, sent) if done else [])
 
 
 async def _find(account: Account, sent: list[Done]) -> list[tuple[str, int]]:
-    """Ids and UIDs of messages that went in together: they follow each other in their mailbox, at
-    or above the UID that was expected.
+    """Return the IDs and UIDs of a batch of appended messages, or [] if it was not stored.
+
+    The batch is recognized as consecutive messages with the expected sizes, at or above the
+    expected UID.
     """
     mailbox_id = sent[0].mailbox_id
     sizes = [each.size_bytes for each in sent]
@@ -65,7 +73,11 @@ async def _find(account: Account, sent: list[Done]) -> list[tuple[str, int]]:
 
 
 async def _look_for_missing(account: Account, again: bool) -> None:
-    """Mail whose mailbox was deleted comes again with it. What was expunged is only told."""
+    """Handle previously imported messages that are no longer in the account.
+
+    They are imported again if their mailbox was deleted or `again` is set. Otherwise they are only
+    reported.
+    """
     mailboxes = {each.id for each in await account.client.list_mailboxes(account.name)}
     expunged = 0
     for page in account.state.unseen():
@@ -80,5 +92,6 @@ async def _look_for_missing(account: Account, again: bool) -> None:
                     expunged += 1
     if expunged:
         account.report.notes.append(
-            f"{expunged} imported before are no longer in the account: --again brings them"
+            f"previously imported messages no longer in the account: {expunged}; use --again "
+            "to import them again"
         )

@@ -1,4 +1,4 @@
-"""What an import has done, on disk: so it goes on after an interruption, and can be repeated."""
+"""The progress of an import on disk, which lets it resume after an interruption and be repeated."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from mailraft.cluster.migrate.files import NAME_MAX_CHARS
 from mailraft.cluster.migrate.sources import maildir
 from mailraft.wire.limits import MESSAGE_MAX_BYTES, UPLOAD_MAX_BYTES
 
-# target: an account that the mail went to, by the ids of its cluster and its own, since a name can
-# be given again, and the mailbox that was asked for; 0: see earlier_keys. made: mailboxes that an
-# import created. run: that in which the source had the message last. What follows it is as in Done.
+# A row of `target` identifies a destination by cluster ID, account incarnation (because a name can
+# be reused) and requested mailbox. Target 0 holds the records of version 0.3.0 and earlier. `made`
+# lists the mailboxes that an import created. In `done`, `run` is the last run that saw the message
+# in the source, and the columns after it are the fields of ImportRecord.
 _TABLES = """
     CREATE TABLE head (account TEXT, max_bytes INTEGER, run INTEGER);
     CREATE TABLE target (
@@ -37,18 +38,19 @@ _TABLES = """
     CREATE INDEX by_original ON done (target, original_id) WHERE original_id != '';
 """
 PAGE_SIZE = 500
-COPIES_MAX = 64  # of one message, looked at
+COPIES_MAX = 64  # The most copies of one message that are examined.
 
 
-Target = tuple[str, str, str]  # ids of the cluster, the account and the mailbox or nothing
+Target = tuple[str, str, str]  # The cluster ID, account incarnation and optional mailbox ID.
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """A message of the source, and what it is in the account.
+    """The record that links a message in the source to its copy in the account.
 
-    message_id: empty as long as no answer came. digest: of its bytes, as far as they last.
-    keywords, deleted, received_ms: as the source had them. uid: in the account.
+    `message_id` is empty until the store has acknowledged the message. `digest` covers its bytes
+    except for the header fields that mail clients modify. `keywords`, `deleted` and `received_ms`
+    are the values in the source. `uid` is the UID in the account.
     """
 
     key: str
@@ -64,9 +66,10 @@ class Done:
 
 
 class State:
-    """An SQLite file. A step is written down before it is sent, and again when it is answered.
+    """An SQLite file that records which messages have been imported.
 
-    max_bytes: larger messages are left out, from the first run to the last.
+    Each request is recorded before it is sent, and again when its response arrives. Messages larger
+    than `max_bytes` are skipped. That limit is fixed by the first run.
     """
 
     def __init__(self, path: Path) -> None:
@@ -76,34 +79,42 @@ class State:
 
     @classmethod
     def open(cls, path: Path, account: str) -> State:
-        """Raises SettingsError for a file of another import, and for one that is in use."""
+        """Open or create a state file, lock it, and start a new run.
+
+        Raises SettingsError if the file belongs to another import, is invalid or is in use.
+        """
         try:
             if not path.exists():
                 _make(path, account, UPLOAD_MAX_BYTES, [])
             elif steps := _earlier(path):
                 _make(path, str(steps[0]["account"]), _max_bytes(steps[0]), steps[1:])
         except OSError as error:
-            what = f"cannot note the progress in {path}: {error.strerror}"
-            raise FileError(what, "name another file with --state") from None
+            what = f"cannot write the import state to {path}: {error.strerror}"
+            raise FileError(what, "choose a different file with --state") from None
         state = cls(path)
         try:
-            # For this import alone. The journal is one file, which goes when this is closed.
+            # The exclusive lock keeps other imports out. It also makes the WAL a single file that
+            # is removed on close.
             state._rows.execute("PRAGMA locking_mode = EXCLUSIVE")
             state._rows.execute("PRAGMA journal_mode = WAL")
             [head] = state._rows.execute("UPDATE head SET run = run + 1 RETURNING *").fetchall()
         except sqlite3.OperationalError as error:
             state.close()
             raise SettingsError(
-                f"{path} cannot be used: {error}", "another import may run"
+                f"{path} cannot be used: {error}", "another import may be running"
             ) from None
         except (sqlite3.DatabaseError, ValueError):
             state.close()
-            raise SettingsError(f"{path} is no state of an import", "move it away") from None
+            raise SettingsError(
+                f"{path} is not an import state file", "move or delete the file"
+            ) from None
         state.account, state.max_bytes, state._run = head[:3]
         if state.account != account:
             state.close()
-            hint = "name another one with --state"
-            raise SettingsError(f"{path} is the state of another import", hint)
+            hint = "choose a different file with --state"
+            raise SettingsError(
+                f"{path} is the state file of an import into a different account", hint
+            )
         return state
 
     def close(self) -> None:
@@ -114,26 +125,35 @@ class State:
 
     def __exit__(self, _kind: object, error: object, _trace: object) -> None:
         self.close()
-        if isinstance(error, sqlite3.DatabaseError):  # a full disk, mostly
-            what = f"cannot note the progress in {self._path} or a temporary file: {error}"
+        if isinstance(error, sqlite3.DatabaseError):  # Typically the disk is full.
+            what = f"cannot write the import state to {self._path} or to a temporary file: {error}"
             raise FileError(what) from error
 
     def choose(self, target: Target) -> bool:
-        """What follows is about it. False: nothing went there yet, so it has to begin."""
+        """Select the destination to which later calls refer, and return whether it is known.
+
+        An unknown destination must be registered with `add_destination`.
+        """
         query = "SELECT id FROM target WHERE cluster = ? AND account = ? AND mailbox = ?"
         found = self._rows.execute(query, target).fetchone()
         self._target = found[0] if found else 0
         return found is not None
 
     def begin(self, target: Target, messages: Sequence[Done]) -> None:
-        """messages: that it has from an import of release 0.3.0 or an earlier one."""
+        """Register and select a new destination.
+
+        `messages` are those that version 0.3.0 or earlier has already imported into it.
+        """
         insert = "INSERT INTO target (cluster, account, mailbox) VALUES (?, ?, ?)"
         with self.step():
             self._target = self._rows.execute(insert, target).lastrowid or 0
             self.keep(messages)
 
     def keep_uids(self) -> None:
-        """From now on: a run without would give UIDs that mean other mail in the source."""
+        """Record that all later runs for this destination must preserve UIDs.
+
+        A run that did not would assign UIDs that denote other messages in the source.
+        """
         self._rows.execute("UPDATE target SET keep_uids = 1 WHERE id = ?", (self._target,))
 
     def keeps_uids(self) -> bool:
@@ -144,38 +164,42 @@ class State:
         self._rows.execute("INSERT INTO made VALUES (?, ?)", (self._target, mailbox_id))
 
     def made_mailboxes(self) -> list[str]:
-        """Children before their parents."""
+        """Return the IDs of the mailboxes that imports have created, children before parents."""
         query = "SELECT mailbox_id FROM made WHERE target = ? ORDER BY rowid DESC"
         return [each for (each,) in self._rows.execute(query, (self._target,))]
 
-    # ---- what was imported
+    # ---- Imported messages -----------------------------------------------------------------------
 
     def get(self, key: str) -> Done | None:
         return next(self._select("SELECT * FROM done WHERE target = ? AND key = ?", key), None)
 
     def originals(self, original_id: str) -> list[Done]:
-        """Of a message that the source has in more than one folder."""
+        """Return the records of a message that the source has in more than one folder."""
         # Without the last condition SQLite does not use the index.
         query = "SELECT * FROM done WHERE target = ? AND original_id = ? AND original_id != ''"
         return list(self._select(query, original_id)) if original_id else []
 
     def left(self, digest: bytes) -> list[Done]:
-        """Messages with these bytes that the source no longer has where they were."""
+        """Return the records with this digest that the current run has not seen in the source."""
         query = "SELECT * FROM done WHERE target = ? AND digest = ? AND run < ? LIMIT ?"
         return list(self._select(query, digest, self._run, COPIES_MAX))
 
     def copies(self, digest: bytes) -> list[Done]:
-        """Messages with these bytes that the source has."""
+        """Return the records with this digest that the current run has seen in the source."""
         query = "SELECT * FROM done WHERE target = ? AND digest = ? AND run = ? LIMIT ?"
         return list(self._select(query, digest, self._run, COPIES_MAX)) if digest else []
 
     def is_new(self) -> bool:
-        """Whether nothing was imported yet."""
+        """Return whether nothing has been imported into the selected destination yet."""
         query = "SELECT EXISTS (SELECT 1 FROM done WHERE target = ?)"
         return not self._rows.execute(query, (self._target,)).fetchone()[0]
 
     def unseen(self) -> Iterator[list[Done]]:
-        """In pages, what this run has not found yet: all at first, at last what is gone."""
+        """Yield pages of the records that the current run has not seen in the source.
+
+        At the start of a run these are all records. At its end they are the messages that have
+        disappeared.
+        """
         query = "SELECT * FROM done WHERE target = ? AND key > ? AND run < ? ORDER BY key LIMIT ?"
         after = ""
         while page := list(self._select(query, after, self._run, PAGE_SIZE)):
@@ -187,12 +211,15 @@ class State:
             yield _done(row)
 
     def see(self, key: str) -> None:
-        """The source still has it."""
+        """Record that the current run has seen the message with this key in the source."""
         update = "UPDATE done SET run = ? WHERE target = ? AND key = ? AND run < ?"
         self._rows.execute(update, (self._run, self._target, key, self._run))
 
     def keep(self, messages: Sequence[Done]) -> None:
-        """The source has them, and so has the account. Within a step."""
+        """Save records of messages that are in the source and the account.
+
+        Call it in a transaction.
+        """
         insert = "INSERT OR REPLACE INTO done VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
         self._rows.executemany(insert, [(self._target, self._run, *_row(m)) for m in messages])
 
@@ -201,7 +228,7 @@ class State:
 
     @contextmanager
     def step(self) -> Iterator[None]:
-        """All that is written within, or nothing."""
+        """Run the enclosed writes in one SQLite transaction."""
         self._rows.execute("BEGIN")
         try:
             yield
@@ -210,17 +237,20 @@ class State:
             raise
         self._rows.execute("COMMIT")
 
-    # ---- what is under way
+    # ---- Requests in flight ----------------------------------------------------------------------
 
     def sending(self, request_id: bytes, messages: Sequence[Done]) -> None:
-        """These are sent next, and have no message_id yet."""
+        """Record a request before it is sent. Its messages do not have a `message_id` yet."""
         with self.step():
             self.keep(messages)
             update = "UPDATE target SET request_id = ? WHERE id = ?"
             self._rows.execute(update, (request_id, self._target))
 
     def answered(self, messages: Sequence[Done], ids: Sequence[tuple[str, int]]) -> None:
-        """The ids and UIDs that they got, in their order. None: they did not go in."""
+        """Record the ID and UID that each message of a request received, in order.
+
+        If `ids` is empty, the messages were not stored and their records are removed.
+        """
         update = "UPDATE done SET message_id = ?, uid = ? WHERE target = ? AND key = ?"
         with self.step():
             for number, message in enumerate(messages):
@@ -230,19 +260,24 @@ class State:
                     self.forget(message.key)
 
     def unanswered(self) -> tuple[bytes, list[Done]]:
-        """What a run was sending when it ended, and under which request_id."""
+        """Return the request ID and the records of the request that was in flight when a run
+        ended.
+        """
         query = "SELECT request_id FROM target WHERE id = ?"
         [(request_id,)] = self._rows.execute(query, (self._target,))
         query = "SELECT * FROM done WHERE target = ? AND message_id = '' ORDER BY rowid"
         return request_id or b"", list(self._select(query))
 
     def earlier_keys(self) -> dict[str, str]:
-        """What release 0.3.0 or an earlier one imported: keys by the ids of messages."""
+        """Return the keys of the messages that version 0.3.0 or earlier imported, by message ID."""
         return dict(self._rows.execute("SELECT message_id, key FROM done WHERE target = 0"))
 
 
 def state_path(source: Path, account: str) -> Path:
-    """Beside the source. Release 0.3.0 and earlier ones had another name for it."""
+    """Return the default path of the state file, which is next to the source.
+
+    If a state file with the name used by version 0.3.0 or earlier exists, that path is returned.
+    """
     resolved = source.resolve()
     name = quote(account, safe=" !#$&'()+,;=@[]^_`{}~-").replace(".", "%2E")
     if len(name) > NAME_MAX_CHARS:
@@ -253,12 +288,12 @@ def state_path(source: Path, account: str) -> Path:
 
 
 def earlier_key(name: str) -> str:
-    """The key of a message that an earlier release noted by the name of its file."""
+    """Return the key of a message that version 0.3.0 or earlier recorded by its file name."""
     return f"earlier {maildir.lasting_path(name)}"
 
 
 def _make(path: Path, account: str, max_bytes: int, steps: list[dict[str, Any]]) -> None:
-    """Whole or not at all."""
+    """Create a state file atomically, converting the records of a legacy state file if given."""
     new = path.with_name(f"{path.name}.new")
     new.unlink(missing_ok=True)
     with open(new, "wb", opener=private.opener):
@@ -276,7 +311,7 @@ def _make(path: Path, account: str, max_bytes: int, steps: list[dict[str, Any]])
 
 
 def _earlier(path: Path) -> list[dict[str, Any]]:
-    """The lines of a state that release 0.3.0 or an earlier one wrote. Empty: it is none."""
+    """Parse a JSON Lines state file of version 0.3.0 or earlier. Return [] for any other file."""
     with path.open("rb") as file:
         if file.read(1) != b"{":
             return []
@@ -289,7 +324,7 @@ def _earlier(path: Path) -> list[dict[str, Any]]:
 
 
 def _max_bytes(head: dict[str, Any]) -> int:
-    """Release 0.1.0 wrote no limit and had this one."""
+    """Return the message size limit of a legacy state file. Version 0.1.0 did not record it."""
     return int(head.get("max_bytes", MESSAGE_MAX_BYTES))
 
 

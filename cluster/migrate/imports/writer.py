@@ -1,4 +1,4 @@
-"""Writes to the account what an import has read, and notes it: new mail, moves and flags."""
+"""Writes the new messages, moves and flag changes of an import, and records them in its state."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ BATCH_MAX_BYTES = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """A message that is new in a folder.
+    """A message that is new in a source folder.
 
-    done: what will be noted of it, without its id and with the source's UID. before: what it was
-    until it moved here.
+    `record` is what will be saved in the import state. It has no message ID yet, and has the UID of
+    the source. `previous` is the earlier record if the message was moved from another folder.
     """
 
     name: str
@@ -36,7 +36,7 @@ class Arrival:
     before: Done | None = None
 
 
-Change = tuple[Done, Done]  # a message as it was noted, and as it is now
+Change = tuple[Done, Done]  # The saved record of a message, and its current record.
 
 
 class Writer:
@@ -46,12 +46,16 @@ class Writer:
         self._spellings = KeywordSpellings(account.client, account.name)
 
     async def add(self, place: Place, arrivals: list[Arrival]) -> None:
-        """In their order, which is that of their UIDs."""
+        """Add messages to a mailbox in the given order, which is the order of their source UIDs.
+
+        A message that is already in the account is moved or linked instead of being uploaded again.
+        """
         await self._spellings.register(word for each in arrivals for word in each.done.keywords)
         for batch in _batches(arrivals):
             known = [each.before or self._original(place, each.done) for each in batch]
             there = await self._account.messages(each.message_id for each in known if each)
-            # With the mailbox that each leaves. Empty: none; None: its bytes are sent.
+            # Each message is paired with the ID of the mailbox that it leaves. An empty ID means
+            # that it is only linked, and None that it is uploaded.
             ways: list[tuple[str | None, Arrival]] = []
             settled: list[Change] = []
             for each, old in zip(batch, known, strict=True):
@@ -61,7 +65,7 @@ class Writer:
                     continue
                 done = replace(each.done, message_id=old.message_id)
                 if each.before and not (uid_in(now, old.mailbox_id) or uid_in(now, place.id)):
-                    settled.append((old, done))  # it was moved or expunged here, which stays
+                    settled.append((old, done))  # Keep the user's move or expunge in the account.
                 else:
                     leaves = each.before and uid_in(now, old.mailbox_id)
                     ways.append((old.mailbox_id if leaves else "", replace(each, done=done)))
@@ -71,7 +75,10 @@ class Writer:
             await self.follow(settled)
 
     def _original(self, place: Place, done: Done) -> Done | None:
-        """The same message, if it came from another folder. One folder may have it twice."""
+        """Return the record of the same message if it was imported from another folder, or None.
+
+        A second copy within one folder is a separate message.
+        """
         found = self._state.originals(done.original_id)
         if place.folder.path and any(each.mailbox_id == place.id for each in found):
             return None
@@ -100,9 +107,9 @@ class Writer:
         except (errors.InvalidArgumentError, errors.LimitReachedError) as error:
             self._state.answered(done, [])
             if len(new) > 1:
-                for each in new:  # to find the one that is refused
+                for each in new:  # Retry one by one to find the rejected message.
                     await self._append(place, [each])
-            elif with_uids:  # a delivery may have taken its UID
+            elif with_uids:  # A delivery may have taken its UID.
                 await self._append(place, new, any_uid=True)
             else:
                 self._report.skipped.append(f"{new[0].name}: {error.message}")
@@ -115,9 +122,13 @@ class Writer:
             place.uid_next = uid + 1
 
     async def _join(self, place: Place, arrivals: list[Arrival], left: str) -> None:
-        """Puts messages of the account into the mailbox. left: which they leave, if any."""
+        """Add messages that are already in the account to a mailbox.
+
+        If `source_mailbox_id` is not empty, they are removed from that mailbox.
+        """
         uids = list(_uids(place, arrivals))
-        for _, group in groupby(range(len(uids)), key=lambda at: uids[at] - at):  # without gaps
+        # Consecutive UIDs.
+        for _, group in groupby(range(len(uids)), key=lambda at: uids[at] - at):
             first, *rest = group
             some = arrivals[first : first + len(rest) + 1]
             await self._mailboxes.skip_to(place, uids[first])
@@ -134,12 +145,14 @@ class Writer:
                 place.check(each.done.uid, now.uid)
                 place.uid_next = max(place.uid_next, now.uid + 1)
                 self._report.imported += each.before is None
-                # The flag Deleted is of one mailbox, and does not come along.
+                # The Deleted flag belongs to one mailbox and does not move with the message.
                 changes.append((replace(each.before or now, deleted=False), now))
             await self.follow(changes)
 
     async def follow(self, changes: list[Change]) -> None:
-        """Sets and clears the flags that changed in the source, and leaves the others."""
+        """Apply the flag changes found in the source, leave other flags alone, and save the
+        records.
+        """
         keywords: defaultdict[tuple[frozenset[str], frozenset[str]], list[Done]] = defaultdict(list)
         marks: defaultdict[tuple[str, bool], list[Done]] = defaultdict(list)
         for before, now in changes:
@@ -164,7 +177,11 @@ class Writer:
 
 
 def _batches(arrivals: list[Arrival]) -> Iterator[list[Arrival]]:
-    """What one call takes. A message that comes twice must be known by the second time."""
+    """Split new messages into batches that each fit into one request.
+
+    Two copies of one message go into different batches, so that the second can be linked to the
+    first.
+    """
     batch: list[Arrival] = []
     size_bytes = 0
     for each in arrivals:
@@ -182,7 +199,10 @@ def _batches(arrivals: list[Arrival]) -> Iterator[list[Arrival]]:
 
 
 def _uids(place: Place, arrivals: list[Arrival]) -> Iterator[int]:
-    """Which they get. One that cannot keep its own gets none that the source has given."""
+    """Yield the UID that each new message will get in the target mailbox.
+
+    A message that cannot keep its UID gets one that the source has never assigned.
+    """
     uid = place.uid_next
     for each in arrivals:
         if place.keeps_uids:
@@ -192,7 +212,7 @@ def _uids(place: Place, arrivals: list[Arrival]) -> Iterator[int]:
 
 
 def _ids(messages: list[Done]) -> list[str]:
-    """Each once: the source may have a message in several folders."""
+    """Return the distinct message IDs of records. A message can be in several source folders."""
     return list(dict.fromkeys(each.message_id for each in messages))
 
 

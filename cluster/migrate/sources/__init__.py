@@ -1,1 +1,1 @@
-"""Where an import reads mail: the files of other programs, and IMAP servers."""
+"""The sources that an import can read: the files of other mail software, and IMAP servers."""

@@ -1,6 +1,7 @@
-"""Reads Apple Mail's .emlx: a message with its length before it and a property list behind it.
+"""Reads Apple Mail's .emlx files, which hold a length, a message and a property list.
 
-Of a .partial.emlx the attachments lie apart, in Attachments/MESSAGE/PART, and are put in again.
+The attachments of a .partial.emlx file are stored separately in Attachments/MESSAGE/PART, and are
+reinserted into the message.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ PARTIAL = ".partial"
 MESSAGES, ATTACHMENTS = "Messages", "Attachments"
 
 _FLAGS = {0: "$seen", 2: "$answered", 4: "$flagged", 6: "$draft", 8: "$forwarded", 24: "$junk"}
-_AS_IT_IS = compat32.clone(max_line_length=0)  # fields are not folded anew
+_AS_IT_IS = compat32.clone(max_line_length=0)  # Do not refold header fields.
 _DELETED = 1
 _TAKEN_OUT = "X-Apple-Content-Length"
 
 
 @dataclass(frozen=True, slots=True)
 class Emlx:
-    """missing: numbers of the parts whose bytes are not on this machine."""
+    """The content of an .emlx file. `missing` lists the MIME parts that were never downloaded."""
 
     raw: bytes
     keywords: tuple[str, ...]
@@ -41,13 +42,13 @@ class Emlx:
 
 
 def read(path: Path) -> Emlx:
-    """Raises ValueError for what is no .emlx."""
+    """Read an .emlx file. Raises ValueError if it is malformed or truncated."""
     first, _, rest = saved.plain(path.read_bytes()).lstrip().partition(b"\n")
     if not first.strip().isdigit():
-        raise ValueError(f"an .emlx begins with its length, and this with {first[:40]!r}")
+        raise ValueError(f"an .emlx file must start with its length, not with {first[:40]!r}")
     size_bytes = int(first)
     if len(rest) < size_bytes and b"<plist" not in rest:
-        raise ValueError(f"it is cut off after {len(rest)} of {size_bytes} bytes")
+        raise ValueError(f"the file is truncated after {len(rest)} of {size_bytes} bytes")
     if not rest[size_bytes:].lstrip().startswith((b"<?xml", b"<!DOCTYPE", b"<plist")):
         size_bytes = rest.rfind(b"<?xml") if b"<?xml" in rest else len(rest)
     raw, known = rest[:size_bytes], _properties(rest[size_bytes:])
@@ -66,7 +67,7 @@ def read(path: Path) -> Emlx:
 
 
 def folder(path: PurePath) -> tuple[str, ...]:
-    """The mailbox that a file belongs to: the folders NAME.mbox that it is in."""
+    """Return the mailbox path of an .emlx file, taken from the NAME.mbox directories above it."""
     names = [part for part in path.parts if part.lower().endswith((".mbox", ".imapmbox"))]
     return tuple(decoded(name.rpartition(".")[0]) for name in names)
 
@@ -101,7 +102,7 @@ def _whole(raw: bytes, path: Path) -> tuple[bytes, tuple[str, ...]]:
 
 
 def _parts(part: Message, number: str) -> Iterator[tuple[str, Message]]:
-    """Each part that holds no others, with its number as in IMAP."""
+    """Yield each leaf part of a message with its IMAP part number."""
     if not part.is_multipart():
         yield number or "1", part
         return

@@ -1,4 +1,4 @@
-"""A map in a temporary file, for what is kept of each message: a folder may have millions."""
+"""A map in a temporary file, for per-message data of folders with millions of messages."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from collections.abc import Iterable, Iterator
 
 
 class DiskMap:
-    """Of text, names of files that are no UTF-8 too. It takes 2 MiB of memory at most."""
+    """A string-to-string map in a temporary SQLite file, which uses at most 2 MiB of memory.
+
+    Keys and values may be file names that are not valid UTF-8.
+    """
 
     def __init__(self, pairs: Iterable[tuple[str, str]] = ()) -> None:
         self._rows = sqlite3.connect("", check_same_thread=False)
@@ -22,12 +25,12 @@ class DiskMap:
         self._rows.execute("REPLACE INTO map VALUES (?, ?)", (os.fsencode(key), os.fsencode(value)))
 
     def get(self, key: str) -> str:
-        """Empty: it has none."""
+        """Return the value of a key, or an empty string if the key is absent."""
         query = "SELECT value FROM map WHERE key = ?"
         found = self._rows.execute(query, (os.fsencode(key),)).fetchone()
         return os.fsdecode(found[0]) if found else ""
 
     def __iter__(self) -> Iterator[tuple[str, str]]:
-        """In the order of the keys."""
+        """Yield the keys and values, sorted by key."""
         for key, value in self._rows.execute("SELECT * FROM map ORDER BY key"):
             yield os.fsdecode(key), os.fsdecode(value)

@@ -1,4 +1,4 @@
-"""Mail on an IMAP server, as a source of an import: imaps://user@host, or imap:// with STARTTLS."""
+"""An import source that reads from an IMAP server: imaps://user@host, or imap:// with STARTTLS."""
 
 from __future__ import annotations
 
@@ -34,20 +34,22 @@ from mailraft.cluster.migrate.sources.source import Folder, LeftOut, Message
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 T = TypeVar("T")
-Fetched = dict[bytes, Any] | str  # a message's items, or why it cannot be had
+Fetched = dict[bytes, Any] | str  # The FETCH data items of a message, or an error message.
 
 PASSWORD_VARIABLE = "MAILRAFT_IMAP_PASSWORD"  # noqa: S105  # where it is, not what it is
 PORTS = {"imap": 143, "imaps": 993}
 LOOPBACK = {"localhost", "127.0.0.1", "::1"}
 CONNECT_DEADLINE_S, ANSWER_DEADLINE_S = 20.0, 120.0
 LISTED_AT_ONCE = 500
-# imaplib takes no line above a million bytes: of so many UIDs.
+# imaplib rejects lines above one million bytes, which limits the UIDs in a SEARCH response.
 SEARCHED_AT_ONCE = 90_000
 UIDS_END = 2**32
-# A server far away answers a few commands a second: so one asks for several messages.
+# A distant server completes only a few commands per second, so each FETCH requests several
+# messages.
 FETCHED_MAX, FETCHED_MAX_BYTES = 32, 4 * 1024 * 1024
 
-# RFC 6154, and RFC 3501 section 7.2.2 for folders that only hold others.
+# The special-use attributes are from RFC 6154. Those for folders that cannot be selected are from
+# RFC 3501 section 7.2.2.
 _ROLES = {
     b"\\all": MailboxRole.ALL,
     b"\\archive": MailboxRole.ARCHIVE,
@@ -69,17 +71,20 @@ _KEYWORDS = {
 
 
 def open_server(url: str, password_file: Path | None = None) -> ImapServer:
-    """Raises SettingsError for a URL that names no user and server, or has a password."""
+    """Return the import source for an IMAP URL, and obtain its password.
+
+    Raises SettingsError if the URL lacks a user or host, or contains a password.
+    """
     try:
         parts = urlsplit(url)
         port = parts.port or PORTS[parts.scheme]
     except (ValueError, KeyError):
-        raise SettingsError(f"{url} is no address of an IMAP server", "imaps://user@host") from None
+        raise SettingsError(f"{url} is not a valid IMAP URL", "imaps://user@host") from None
     if parts.password is not None:
-        hint = f"put it into {PASSWORD_VARIABLE} or a file: other users see arguments"
-        raise SettingsError("the address has a password", hint)
+        hint = f"put it in {PASSWORD_VARIABLE} or a file, because other users can see arguments"
+        raise SettingsError("the URL must not contain a password", hint)
     if not parts.username or not parts.hostname or parts.path.strip("/"):
-        raise SettingsError(f"{url} is no address of an IMAP server", "imaps://user@host")
+        raise SettingsError(f"{url} is not a valid IMAP URL", "imaps://user@host")
     user = unquote(parts.username)
     return ImapServer(
         parts.hostname,
@@ -96,13 +101,13 @@ def _password(whose: str, file: Path | None) -> str:
     if password := os.environ.get(PASSWORD_VARIABLE):
         return password
     if not sys.stdin.isatty():
-        hint = f"set {PASSWORD_VARIABLE}, or name a file with --password-file"
-        raise SettingsError(f"there is no password for {whose}", hint)
-    return getpass.getpass(f"Password of {whose}: ")
+        hint = f"set {PASSWORD_VARIABLE} or use --password-file"
+        raise SettingsError(f"no password was given for {whose}", hint)
+    return getpass.getpass(f"Password for {whose}: ")
 
 
 class ImapServer:
-    """Implements source.Source. Nothing is changed on the server: what is unseen stays so.
+    """An import source that reads an IMAP account without changing it, not even Seen flags.
 
     Each command is retried once after a lost connection, and repeatedly while it is throttled.
     """
@@ -119,14 +124,14 @@ class ImapServer:
 
     def close(self) -> None:
         if self._client:
-            self._client.__exit__(None, None, None)  # logs out, whatever comes of it
+            self._client.__exit__(None, None, None)  # This logs out and ignores errors.
             self._client = None
 
     def size_bytes(self) -> int:
-        """Not known before everything is listed."""
+        """Return 0, because the size is unknown until all messages have been listed."""
         return 0
 
-    # ---- folders and messages
+    # ---- Folders and messages --------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[Folder | Message | LeftOut]:
         own, others = self._ask(b"", _namespaces)
@@ -141,21 +146,22 @@ class ImapServer:
             if marks & _NO_MAIL or not path:
                 continue
             if name.startswith(others):
-                yield LeftOut("/".join(path), "it is shared, or another user's", lost=False)
+                yield LeftOut("/".join(path), "shared folder or folder of another user", lost=False)
                 continue
             path = _unique(path, paths)
             paths.add(path)
             role = next((_ROLES[each] for each in sorted(marks) if each in _ROLES), None)
-            if role is None and role_of(path) in told:  # the server knows better than a name
+            # The server gave this role to another folder.
+            if role is None and role_of(path) in told:
                 role = MailboxRole.NONE
             folder = Folder(path, role, subscribed=name in subscribed or not subscribed)
             try:
                 yield from self._messages(name, folder)
             except IMAPClientError as error:
-                yield LeftOut("/".join(path), f"the server refuses it: {error}")
+                yield LeftOut("/".join(path), f"the server returned an error: {error}")
 
     def _messages(self, name: bytes, folder: Folder) -> Iterator[Folder | Message | LeftOut]:
-        self._selected = b""  # its status may be old
+        self._selected = b""  # Select it again, because the cached status may be stale.
         status = self._ask(name, lambda _: self._status)
         folder = replace(
             folder,
@@ -187,7 +193,11 @@ class ImapServer:
             where = f"{'/'.join(folder.path)}, UID {uid}"
             if isinstance(found, str) or b"INTERNALDATE" not in found:
                 if not self._is_gone(name, uid):
-                    why = found if isinstance(found, str) else "the server does not tell of it"
+                    why = (
+                        found
+                        if isinstance(found, str)
+                        else "the server sent no data for this message"
+                    )
                     yield LeftOut(where, why)
             elif sizes[uid] > UPLOAD_MAX_BYTES:
                 yield LeftOut(where, f"larger than {UPLOAD_MAX_BYTES} bytes")
@@ -208,17 +218,21 @@ class ImapServer:
                 )
 
     def _id_items(self) -> list[str]:
-        """What tells that a message in two folders is one."""
+        """Return the FETCH item, if the server has one, that identifies a message across
+        folders.
+        """
         capabilities = self._ask(b"", lambda client: client.capabilities())
         if b"OBJECTID" in capabilities:
             return ["EMAILID"]
         return ["X-GM-MSGID"] if b"X-GM-EXT-1" in capabilities else []
 
-    # ---- bodies
+    # ---- Message bodies --------------------------------------------------------------------------
 
     def _read(self, name: bytes, uid: int, sizes: dict[int, int]) -> bytes | None:
-        """With the next ones, as long as those that came along are read too. sizes: by UID, of the
-        messages that were listed together.
+        """Return the bytes of a message, or None if it has been expunged.
+
+        The following messages are prefetched, in growing batches as long as all prefetched messages
+        get used. `sizes` maps the UIDs that were listed together to their sizes.
         """
         if (name, uid) not in self._bodies:
             self._fetch_next = 1 if self._bodies else min(2 * self._fetch_next, FETCHED_MAX)
@@ -235,10 +249,14 @@ class ImapServer:
             return raw
         if self._is_gone(name, uid):
             return None
-        raise CorpusError(body if isinstance(body, str) else "the server does not send it")
+        raise CorpusError(body if isinstance(body, str) else "the server did not send the message")
 
     def _is_gone(self, name: bytes, uid: int) -> bool:
-        """For what another session expunged servers send nothing, NIL or NO (RFC 2180)."""
+        """Return whether a message has been expunged on the server.
+
+        A search is needed, because FETCH may answer with nothing, NIL or NO for such a message (RFC
+        2180).
+        """
         self._selected = b""
         try:
             return uid not in self._ask(name, partial(_search, first=uid, last=uid))
@@ -246,20 +264,22 @@ class ImapServer:
             return False
 
     def _fetch(self, name: bytes, uids: Sequence[int], items: list[str]) -> dict[int, Fetched]:
-        """What exists of the messages. One that the server refuses, or answers with what cannot be
-        read, does not keep the others back: it is why.
+        """Fetch data items for those of the given UIDs that exist.
+
+        If the command fails, the set is bisected so that one bad message does not block the others.
+        That message gets an error text in place of its items.
         """
         try:
             found = self._ask(name, partial(imap_responses.fetch, uids=uids, items=items))
         except (IMAPClientError, ValueError) as error:
             if len(uids) == 1:
-                return {uids[0]: f"the server refuses it: {error}"}
+                return {uids[0]: f"the server returned an error: {error}"}
             middle = len(uids) // 2
             first = self._fetch(name, uids[:middle], items)
             return first | self._fetch(name, uids[middle:], items)
         return dict(found)
 
-    # ---- the connection
+    # ---- The connection --------------------------------------------------------------------------
 
     def _ask(self, name: bytes, question: Callable[[IMAPClient], T]) -> T:
         """Run a command in the named folder. Raises IMAPClientError for a NO or BAD response."""
@@ -272,8 +292,8 @@ class ImapServer:
                 if backoff.wait(error):
                     continue
                 if reconnected:
-                    message = f"the connection to {self._host} broke twice: {error}"
-                    raise UnreachableError(message, "import again: it goes on") from None
+                    message = f"the connection to {self._host} was lost twice: {error}"
+                    raise UnreachableError(message, "run the import again to resume") from None
                 reconnected = True
             except (IMAPClientError, ClusterError) as error:
                 if not backoff.wait(error):
@@ -293,14 +313,14 @@ class ImapServer:
             except ClusterError:
                 self._drop()
                 raise
-            assert self._client  # it is connected
+            assert self._client  # _connect has set it.
             _enable_condstore(self._client)
         if name and name != self._selected:
-            self._selected = b""  # also if this fails
+            self._selected = b""  # A failed EXAMINE also deselects the folder.
             self._status = imap_responses.examine(self._client, name)
             uid_validity = int(self._status.get(b"UIDVALIDITY", 0))
             if self._uid_validities.setdefault(name, uid_validity) != uid_validity:
-                raise IMAPClientError("the folder was made anew meanwhile")
+                raise IMAPClientError("the folder was recreated during the import")
             self._selected = name
         return question(self._client)
 
@@ -315,23 +335,23 @@ class ImapServer:
             if not self._tls and client.has_capability("STARTTLS"):
                 client.starttls(context)
             elif not self._tls and self._host not in LOOPBACK:
-                raise SettingsError(f"{where} offers no STARTTLS", "try imaps://")
+                raise SettingsError(f"{where} does not offer STARTTLS", "try imaps://")
             client.folder_encode = client.normalise_times = False
-            # PLAIN takes letters of any language.
+            # AUTH=PLAIN supports non-ASCII credentials.
             login = client.plain_login if client.has_capability("AUTH=PLAIN") else client.login
             login(self._user, self._password)
         except ssl.SSLCertVerificationError as error:
-            hint = "name the file of its authority in SSL_CERT_FILE, if you trust it"
+            hint = "if you trust its CA, set SSL_CERT_FILE to the CA certificate"
             message = f"the certificate of {where} is not valid: {error.verify_message}"
             raise CertificateError(message, hint) from None
         except LoginError as error:
-            raise SettingsError(f"{where} refuses {self._user}: {error}") from None
+            raise SettingsError(f"{where} rejected the login of {self._user}: {error}") from None
         except (OSError, IMAPClientError) as error:
             raise UnreachableError(f"cannot connect to {where}: {error}") from None
 
 
 def _enable_condstore(client: IMAPClient) -> None:
-    """A server need not report HIGHESTMODSEQ before this (RFC 7162 section 3.1)."""
+    """Enable CONDSTORE, without which a server need not report HIGHESTMODSEQ (RFC 7162, 3.1)."""
     try:
         if client.has_capability("CONDSTORE") and client.has_capability("ENABLE"):
             client.enable("CONDSTORE")
@@ -342,7 +362,7 @@ def _enable_condstore(client: IMAPClient) -> None:
 
 
 def _namespaces(client: IMAPClient) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
-    """Prefixes of the user's own folders, and of all others (RFC 2342)."""
+    """Return the namespace prefixes of the user's own folders and of all others (RFC 2342)."""
     if not client.has_capability("NAMESPACE"):
         return (), ()
     own, *others = client.namespace()
@@ -362,7 +382,11 @@ def _subscribed(client: IMAPClient) -> set[bytes]:
 
 
 def _path(name: bytes, separator: bytes | None, own: tuple[bytes, ...]) -> tuple[str, ...]:
-    """Courier, Cyrus and others have all folders below INBOX: that is no part of their names."""
+    """Convert an IMAP mailbox name into a decoded path without the personal namespace prefix.
+
+    Courier, Cyrus and other servers put all folders below INBOX, which is not part of their real
+    names.
+    """
     if name.upper() == b"INBOX":
         return (INBOX,)
     prefix = max((each for each in own if name.startswith(each)), key=len, default=b"")
@@ -379,7 +403,10 @@ def _text(name: bytes) -> str:
 
 
 def _unique(path: tuple[str, ...], taken: set[tuple[str, ...]]) -> tuple[str, ...]:
-    """Keep folders apart whose names decode to the same text, because their UIDs may collide."""
+    """Return the path, with a number appended if another folder has already taken it.
+
+    Folders whose names decode to the same text must stay apart, because their UIDs may collide.
+    """
     numbered = ((*path[:-1], f"{path[-1]} ({number})") for number in count(2))
     return next(each for each in chain([path], numbered) if each not in taken)
 
@@ -389,13 +416,13 @@ def _search(client: IMAPClient, first: int, last: int) -> list[int]:
 
 
 def _keywords(flags: set[str]) -> set[str]:
-    """Without Recent and other flags that are the server's own."""
+    """Convert IMAP flags to keywords, dropping Recent and other server-specific system flags."""
     own = {each for each in flags if each.startswith("\\") and each not in _KEYWORDS}
     return {_KEYWORDS.get(each) or keyword_of(each) for each in flags - own}
 
 
 def _original_id(found: dict[bytes, Any]) -> str:
     found_id = found.get(b"EMAILID") or found.get(b"X-GM-MSGID") or ""
-    if isinstance(found_id, tuple):  # RFC 8474: in brackets
+    if isinstance(found_id, tuple):  # EMAILID is in parentheses (RFC 8474).
         found_id = found_id[0]
     return found_id.decode("latin-1") if isinstance(found_id, bytes) else str(found_id)

@@ -64,7 +64,7 @@ def examine(client: IMAPClient, name: bytes) -> dict[bytes, int]:
 def fetch(
     client: IMAPClient, uids: Sequence[int], items: Sequence[str]
 ) -> dict[int, dict[bytes, Any]]:
-    """Return the data items of the requested messages by UID. The caller detects missing ones."""
+    """Run UID FETCH and return the data items by UID. Messages without a response are omitted."""
     requested, found = set(uids), dict[int, dict[bytes, Any]]()
     arguments = "FETCH", ",".join(map(str, uids)), f"({' '.join(items)})"
     for response in _run(client, "FETCH", "UID", *arguments):
@@ -84,7 +84,11 @@ def _connection(client: IMAPClient) -> Any:
 
 
 def _run(client: IMAPClient, response_name: str, *command: str) -> Iterator[list[Any]]:
-    """Yield each untagged response as imaplib's pieces: a tuple per literal, then the rest."""
+    """Run an IMAP command and yield each untagged response with the given name.
+
+    A response is a list in imaplib's format: one tuple per literal, followed by the rest of the
+    line.
+    """
     connection = _connection(client)
     connection.untagged_responses.pop(response_name, None)
     _check(response_name, *connection._simple_command(*command))

@@ -28,12 +28,12 @@ _UNAVAILABLE = re.compile(
 
 
 def is_temporary(error: Exception) -> bool:
-    """Return whether the server's response says that the command may succeed later."""
+    """Return whether an IMAP server's error indicates that the command may succeed later."""
     return any(each.search(str(error)) for each in (_SUGGESTED_DELAY, _THROTTLED, _UNAVAILABLE))
 
 
 class Backoff:
-    """Paces the retries of one command."""
+    """Computes and waits for the delays between the retries of one IMAP command."""
 
     def __init__(self, host: str) -> None:
         self._host, self._retries, self._waited_s = host, 0, 0.0

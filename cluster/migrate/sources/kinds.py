@@ -1,10 +1,10 @@
-"""What a file is that holds no mail that can be read, and whether somebody would miss it."""
+"""Identifies files that an import cannot read, and decides whether they may contain mail."""
 
 from __future__ import annotations
 
 import re
 
-# What mail programs, and this one, keep for themselves beside the mail.
+# Mail software, including mailraft, keeps these metadata files next to the messages.
 OF_PROGRAMS = re.compile(
     r"\..*|.*\.(?:msf|plist|import\.(?:db(?:-wal)?|jsonl))|table_of_contents|maildir(?:folder|size)"
     r"|(?:dovecot|courier).*|subscriptions|index\.jsonl|:list",
@@ -12,33 +12,33 @@ OF_PROGRAMS = re.compile(
 )
 
 _OVER_IMAP = "import it from the server, with imaps://user@host"
-# How files begin that hold mail, but have to be opened elsewhere first.
+# These signatures identify files that contain mail but must first be converted by another program.
 _MAIL = {
     b"!BDN": "an Outlook data file: export its folders as .eml, or to an IMAP server",
-    b"\xcf\xad\x12\xfe": "a folder of Outlook Express: save its messages as .eml",
-    b"2 M1e C": f"Dovecot's dbox: {_OVER_IMAP}",
+    b"\xcf\xad\x12\xfe": "an Outlook Express folder: save its messages as .eml",
+    b"2 M1e C": f"a Dovecot dbox file: {_OVER_IMAP}",
     b"CRYPTED\x03\x07": f"encrypted by Dovecot: {_OVER_IMAP}",
     b"Dovecot-LZ4": f"compressed by Dovecot with LZ4: {_OVER_IMAP}",
-    b"*mbx*": "Pine's mbx: convert it to an mbox with mailutil",
+    b"*mbx*": "a Pine mbx file: convert it to an mbox with mailutil",
     b"\x01\x01\x01\x01\n": "an MMDF folder: save it as an mbox with mutt",
     b"BABYL OPTIONS": "a Babyl file: convert it to an mbox with unrmail",
-    b"\x1f\x8b": "compressed with gzip: unpack it first",
-    b"BZh9": "compressed with bzip2: unpack it first",
-    b"\xfd7zXZ": "compressed with xz: unpack it first",
-    b"\x28\xb5\x2f\xfd": "compressed with zstd: unpack it first",
+    b"\x1f\x8b": "compressed with gzip: decompress it first",
+    b"BZh9": "compressed with bzip2: decompress it first",
+    b"\xfd7zXZ": "compressed with xz: decompress it first",
+    b"\x28\xb5\x2f\xfd": "compressed with zstd: decompress it first",
 }
-# Documents begin so too: the name decides.
+# Office documents have the same signatures, so the file name decides whether these may be mail.
 _PERHAPS = {
-    b"PK\x03\x04": "a zip archive: unpack it first",
-    b"\xd0\xcf\x11\xe0": "a file of Outlook: save it as .eml",
+    b"PK\x03\x04": "a zip archive: extract it first",
+    b"\xd0\xcf\x11\xe0": "an Outlook file: save it as .eml",
 }
 _SUFFIXES = (".pst", ".ost", ".msg", ".dbx", ".olm", ".nsf", ".zip", ".tar", ".7z", ".rar")
-# An mbox with something before its first message.
+# This matches an mbox that has other text before its first message.
 _MBOX_WITHIN = re.compile(rb"^From \S+ .*\d:\d\d.*\n[!-9;-~]+:", re.MULTILINE)
 
 
 def known(start: bytes) -> str:
-    """What a file is that begins so, if it is surely no message."""
+    """Describe an unsupported file format by its first bytes, or return "" if none matches."""
     kinds = (*_MAIL.items(), *_PERHAPS.items())
     return next((what for begin, what in kinds if start.startswith(begin)), "")
 
@@ -49,8 +49,8 @@ def described(start: bytes) -> str:
         return found
     if within := _MBOX_WITHIN.search(start):
         line = start.count(b"\n", 0, within.start()) + 1
-        return f"an mbox from line {line} on, but it begins with {text!r}"
-    return f"no mail: it begins with {text!r}" if start else "empty"
+        return f"an mbox starts at line {line}, but the file starts with {text!r}"
+    return f"not mail: the file starts with {text!r}" if start else "empty"
 
 
 def may_hold_mail(name: str, start: bytes) -> bool:

@@ -1,7 +1,7 @@
-"""Reads one folder of a Maildir, with what Dovecot, Courier and mbsync keep beside the messages.
+"""Reads one Maildir folder, with the metadata files of Dovecot, Courier and mbsync.
 
-https://cr.yp.to/proto/maildir.html: the name of a file begins with a part that stays, and ends with
-":2," and a letter for each flag.
+A file name starts with a unique part that never changes, and ends with ":2," and one letter per
+flag (https://cr.yp.to/proto/maildir.html).
 """
 
 from __future__ import annotations
@@ -21,30 +21,36 @@ from mailraft.cluster.migrate.folders import INBOX, decoded
 from mailraft.cluster.migrate.sources import saved
 from mailraft.cluster.migrate.sources.disk_map import DiskMap
 
-# In this order: a message that is read meanwhile is found in both and not in neither.
+# In this order, a message that moves from new to cur during the listing is seen twice instead of
+# being missed.
 STATES = ("new", "cur")
 COURIER_KEYWORDS = "courierimapkeywords"
 
-# Other characters stand for the colon where a file system has none.
+# Other characters replace the colon on file systems that do not allow it.
 _INFO = re.compile(r"[:;!_\uf022\uf03a-]2,([A-Za-z]*)$")
-_FIELDS = re.compile(r"(?:,[A-Z]=[^,]*)+$")  # sizes, and mbsync's UID
+_FIELDS = re.compile(r"(?:,[A-Z]=[^,]*)+$")  # Sizes, and mbsync's UID.
 _UID_FIELD = re.compile(r",U=(\d+)")
-_ESCAPED = re.compile(r"\\([0-9a-f]{2})")  # by Dovecot's listescape: \2e is a dot
+_ESCAPED = re.compile(r"\\([0-9a-f]{2})")  # Dovecot's listescape writes a dot as \2e.
 _FLAGS = {"D": "$draft", "F": "$flagged", "P": "$forwarded", "R": "$answered", "S": "$seen"}
-# How much later than its name says a message was written. A file that is younger was copied.
+# A file is written within this time of the timestamp in its name. A later modification time means
+# that it was copied.
 _WRITTEN_WITHIN_S = 60
-_NAME = re.compile(r"(\d{1,20})\.(?:M(\d{1,6}))?")  # seconds and microseconds
-_FIRST_S = 100_000_000  # a lower number in a name is a counter
+_NAME = re.compile(r"(\d{1,20})\.(?:M(\d{1,6}))?")  # Seconds and microseconds.
+_FIRST_S = 100_000_000  # A lower number in a file name is a counter, not a time.
 _LISTINGS_MAX = 3
 _LOCK_POLLS, _LOCK_POLL_S = 40, 0.05
-_NO_UID = 2**32  # sorts last
+_NO_UID = 2**32  # This sorts after every UID.
 
 
 @dataclass(frozen=True, slots=True)
 class File:
-    """unique: the part of its name that stays. letters: flags whose keyword has no name."""
+    """A message file in a Maildir, with the flags and the UID that belong to it.
 
-    state: str  # the folder that it is in
+    `unique` is the part of its name that never changes. `letters` holds the keyword letters for
+    which no keyword name is known.
+    """
+
+    state: str  # The subdirectory: "new" or "cur".
     name: str
     unique: str
     keywords: tuple[str, ...]
@@ -54,14 +60,15 @@ class File:
 
 
 class Maildir:
-    """One folder with cur and new in it, which its server may be changing.
+    """One Maildir folder, which its server may be modifying while it is read.
 
-    later: files that came while it was listed. They are left to the next run, since others with
-    lower UIDs may have been missed. folders: within cur and new, where none belong.
+    `deferred` holds the files that arrived during the listing. They are left for the next run,
+    because files with lower UIDs may have been missed. `stray_directories` holds the directories
+    found inside cur and new, where none should be.
     """
 
     def __init__(self, path: Path, states: dict[str, Path]) -> None:
-        """states: the folders new and cur, as far as they are there."""
+        """List a Maildir. `states` maps "new" and "cur" to their directories, if they exist."""
         self._path = path
         self._states = {state: states.get(state, path / state) for state in STATES}
         self.folders: set[Path] = set()
@@ -75,7 +82,11 @@ class Maildir:
         self._named, self._listed = keyword_letters(path), _courier_keywords(path)
 
     def __iter__(self) -> Iterator[File]:
-        """By UID, and those without one by the time in their names, as Dovecot will number them."""
+        """Yield the files in UID order.
+
+        Files without a UID follow in the order of the times in their names, as Dovecot would number
+        them.
+        """
         for order, found in DiskMap(self._ordered(*each) for each in self._files):
             uid, _, lasting = order.split(" ", 2)
             file = self._file(*found.partition("/")[::2], lasting, int(uid) % _NO_UID)
@@ -91,7 +102,11 @@ class Maildir:
         return f"{uid:010d} {when} {lasting}", found
 
     def _listing(self) -> DiskMap:
-        """STATE/NAME by the unique part. One look may miss a file that is renamed meanwhile."""
+        """List the files as a map from the unique part of each name to "new/NAME" or "cur/NAME".
+
+        The listing is repeated if a directory changed, because a scan can miss a file that is being
+        renamed.
+        """
         files = DiskMap()
         for _ in range(2):
             times = self._times()
@@ -104,7 +119,7 @@ class Maildir:
     def _note(self, files: DiskMap, found: str, lasting: str) -> None:
         other = files.get(lasting)
         if other not in ("", found) and _differ(self._at(other), self._at(found)):
-            found, second = sorted((found, other))  # two messages were given one name
+            found, second = sorted((found, other))  # Two different messages have the same name.
             files.put(second, second)
         files.put(lasting, found)
 
@@ -116,7 +131,7 @@ class Maildir:
         return [each.stat().st_mtime_ns for each in self._states.values() if each.is_dir()]
 
     def _names(self) -> Iterator[tuple[str, str]]:
-        """Of all files, with the folder that each is in."""
+        """Yield the subdirectory ("new" or "cur") and the name of each message file."""
         for state, folder in self._states.items():
             if folder.is_dir() and not folder.is_symlink():
                 with os.scandir(folder) as inside:
@@ -127,7 +142,11 @@ class Maildir:
                             yield state, each.name
 
     def _has_new_uids(self) -> bool:
-        """Dovecot puts a file in place and then notes its UID, under a lock."""
+        """Return whether UIDNEXT has changed since the UID list was read.
+
+        This waits for Dovecot's lock, because Dovecot delivers a file first and records its UID
+        afterwards.
+        """
         for _ in range(_LOCK_POLLS):
             if not (self._path / "dovecot-uidlist.lock").exists():
                 break
@@ -138,21 +157,23 @@ class Maildir:
         return self._states[file.state] / file.name
 
     def has_letter(self, keyword: str) -> bool:
-        """Whether the names of files tell of this keyword."""
+        """Return whether file names in this Maildir can represent the keyword with a letter."""
         return keyword in _FLAGS.values() or keyword in self._named.values()
 
     def find(self, file: File) -> Path | None:
-        """Where it is now: it may have been renamed since it was listed."""
+        """Return the current path of a listed file, which may have been renamed, or None if
+        deleted.
+        """
         path = self.path(file)
         if path.exists():
             return path
         if (found := self._files.get(file.unique)) and not self._at(found).exists():
-            self._files = self._listing()  # once for all that were renamed by now
+            self._files = self._listing()  # One new listing covers all renames so far.
             found = self._files.get(file.unique)
         return self._at(found) if found else None
 
     def received_ms(self, file: File) -> int | None:
-        """Returns when the message was received; None if its file is gone or unreadable."""
+        """Return the received date of a message, or None if its file is missing or unreadable."""
         for _ in range(_LISTINGS_MAX):
             with suppress(OSError):
                 path = self.find(file)
@@ -178,7 +199,7 @@ class Maildir:
 
 
 def _differ(one: Path, other: Path) -> bool:
-    """False too where one was renamed to the other."""
+    """Return whether two files have different content, or False if one no longer exists."""
     try:
         return not filecmp.cmp(one, other, shallow=False)
     except FileNotFoundError:
@@ -186,14 +207,15 @@ def _differ(one: Path, other: Path) -> bool:
 
 
 def states_of(inside: list[Path]) -> dict[str, Path]:
-    """Among what is in a folder, new, cur and tmp. Empty: it is no Maildir."""
+    """Select new, cur and tmp from a list of subdirectories. Return {} if it is not a Maildir."""
     found: dict[str, Path] = {}
-    for each in sorted(inside):  # "new" comes last: a mailbox "New" may be beside it
+    for each in sorted(inside):  # Lower-case "new" sorts last and overrides a mailbox "New".
         if each.name.lower() in (*STATES, "tmp") and each.is_dir() and not each.is_symlink():
             found[each.name.lower()] = each
     if len(found) > 1 and "cur" in found:
         return found
-    # Archives leave out empty folders. But a folder of other files may be called "new".
+    # Archives omit empty directories, so a single one can be a Maildir. However, an unrelated
+    # directory may also be called "new".
     for state in found.keys() & STATES:
         with os.scandir(found[state]) as files:
             first = next((each.name for each in files if not each.name.startswith(".")), "")
@@ -203,7 +225,11 @@ def states_of(inside: list[Path]) -> dict[str, Path]:
 
 
 def subscriptions(path: Path) -> set[tuple[str, ...]]:
-    """As Dovecot or Courier noted them at the top. A name is there as each layout would read it."""
+    """Return the subscribed mailbox paths that Dovecot or Courier stored at a Maildir's top level.
+
+    Each name is included as both the Maildir++ layout and the file system layout would interpret
+    it.
+    """
     courier = (each.removeprefix("INBOX.") for each in _lines(path, "courierimapsubscribed"))
     found = set()
     for line in (*_lines(path, "subscriptions"), *courier):
@@ -214,7 +240,7 @@ def subscriptions(path: Path) -> set[tuple[str, ...]]:
 
 
 def mailbox(folder: str) -> tuple[str, ...]:
-    """The path that the name of a folder tells (Maildir++). mbsync has ..sub for INBOX/sub."""
+    """Convert a Maildir++ directory name to a mailbox path. mbsync's "..sub" is INBOX/sub."""
     first, *rest = (_ESCAPED.sub(_character, decoded(part)) for part in folder[1:].split("."))
     return tuple(part for part in (first or INBOX, *rest) if part)
 
@@ -224,19 +250,24 @@ def _character(escaped: re.Match[str]) -> str:
 
 
 def lasting_path(path: str) -> str:
-    """Of a file, as long as it stays in its folder: without new or cur and without flags."""
+    """Return a Maildir file's path without new or cur and without flags, so that it stays
+    stable.
+    """
     folder, _, name = path.rpartition("/")
     above, _, state = folder.rpartition("/")
     return f"{above if state in STATES else folder}/{unique(name)}"
 
 
 def unique(name: str) -> str:
-    """The part of a file's name that stays when it gets flags, a size or a UID."""
+    """Return a Maildir file name without the flags, size and UID that may be added to it."""
     return _FIELDS.sub("", _INFO.sub("", name))
 
 
 def _received_ms(path: Path) -> int:
-    """The time of the file, as Dovecot has it. If it was copied without: that in its name."""
+    """Return the modification time of a Maildir file, which Dovecot uses as the received date.
+
+    If the file was copied without preserving that time, return the timestamp in its name.
+    """
     written_s = path.stat().st_mtime
     named = _NAME.match(path.name)
     if named and _FIRST_S < int(named[1]) < written_s - _WRITTEN_WITHIN_S < time.time():
@@ -245,7 +276,7 @@ def _received_ms(path: Path) -> int:
 
 
 def _uids(path: Path) -> tuple[int, int, DiskMap]:
-    """UIDVALIDITY, UIDNEXT, and the UIDs by the unique part of the name."""
+    """Read the UIDVALIDITY, the UIDNEXT and the UIDs by unique file name of a Maildir folder."""
     uids = DiskMap()
     for name in ("dovecot-uidlist", "courierimapuiddb"):
         lines = _lines(path, name)
@@ -255,18 +286,18 @@ def _uids(path: Path) -> tuple[int, int, DiskMap]:
         head = dict(zip("VN", fields, strict=False))
         if version == "3":
             head = {each[0]: each[1:] for each in fields}
-        uid_next = marks.uid_of(head.get("N", ""))  # lines are appended, and it stays
+        uid_next = marks.uid_of(head.get("N", ""))  # Appending lines does not update this value.
         for line in lines:
             uid, _, rest = line.partition(" ")
             file = rest.partition(":")[2] if version == "3" else rest.rpartition(" ")[2]
             uids.put(unique(file), uid)
             uid_next = max(uid_next, marks.uid_of(uid) + 1)
         return marks.uid_of(head.get("V", "")), uid_next, uids
-    return marks.uid_of(next(_lines(path, ".uidvalidity"), "")), 0, uids  # mbsync's
+    return marks.uid_of(next(_lines(path, ".uidvalidity"), "")), 0, uids  # mbsync's file.
 
 
 def keyword_letters(path: Path) -> dict[str, str]:
-    """Dovecot's keywords of a folder, by the letters that stand for them."""
+    """Read the dovecot-keywords file of a Maildir folder, and return the keywords by letter."""
     named: dict[str, str] = {}
     for line in _lines(path, "dovecot-keywords"):
         number, _, keyword = line.partition(" ")
@@ -276,7 +307,7 @@ def keyword_letters(path: Path) -> dict[str, str]:
 
 
 def _courier_keywords(path: Path) -> DiskMap:
-    """By the unique parts of names: from a list, and from a file for each that changed since."""
+    """Read Courier's keywords by unique file name, from its list and its per-message updates."""
     names: list[str] = []
     listed = DiskMap()
     lines = _lines(path, f"{COURIER_KEYWORDS}/:list")
@@ -288,7 +319,7 @@ def _courier_keywords(path: Path) -> DiskMap:
         name, _, numbers = line.rpartition(":")
         known = [int(each) for each in numbers.split() if each.isdigit() and int(each) < len(names)]
         listed.put(unique(name), " ".join(names[each] for each in known))
-    for file in sorted((path / COURIER_KEYWORDS).glob("[!:]*")):  # .TIME.NAME is older than NAME
+    for file in sorted((path / COURIER_KEYWORDS).glob("[!:]*")):  # .TIME.NAME is older than NAME.
         keywords = map(marks.keyword_of, _lines(path, f"{COURIER_KEYWORDS}/{file.name}"))
         listed.put(unique(re.sub(r"^\.\d+\.", "", file.name)), " ".join(keywords))
     return listed

@@ -1,8 +1,9 @@
-"""Reads an mbox as the many programs write it: mboxo, mboxrd, mboxcl and mboxcl2.
+"""Reads mbox files in the dialects mboxo, mboxrd, mboxcl and mboxcl2.
 
-A message begins behind a line "From sender date". Some programs write no date there, or one of
-their own form: then an empty line must stand before it, and a header behind. A Content-Length that
-leads to such a line is believed, so that text may look like one (mboxcl2, which quotes nothing).
+A message starts after a separator line of the form "From sender date". Some programs omit the date
+or use their own format. Such a line counts only if an empty line precedes it and a header follows
+it. A Content-Length that points to a separator is trusted, so that the body may contain lines that
+look like separators, as it does in mboxcl2.
 """
 
 from __future__ import annotations
@@ -19,20 +20,20 @@ from mailraft.mime import dates
 
 OWN_SENDER = b"From MAILER-DAEMON "
 BLOCK_BYTES = 1024 * 1024
-# What decides whether a line is a separator stands within so much of it.
+# This much data after a line suffices to decide whether it is a separator.
 CONTEXT_BYTES = 4 * 1024
 
-_MARK = b"\xef\xbb\xbf"  # a byte-order mark: also in the middle, where files were joined
+_MARK = b"\xef\xbb\xbf"  # A byte order mark also occurs in the middle of concatenated files.
 _FIRST = re.compile(rb"(?:\s|" + _MARK + rb")*(?=From )")
 _LINE = re.compile(rb"From [^\n]{0,1000}(?:\n|\Z)")
 _ASCTIME = re.compile(rb" [A-Z][a-z]{2} [A-Z][a-z]{2} +\d\d? \d\d:\d\d[-+:\dA-Z ]*\s*\Z")
 _YEAR = re.compile(rb"\b[1-9]\d{3}\b")
-# A date of another form behind the sender, or the sender alone.
+# This matches a separator with a nonstandard date or with only a sender.
 _PERHAPS = re.compile(rb"From +\S*(?: .*(?:\d:\d\d|\d{4}).*)?\s*")
 _LENGTH = re.compile(rb"^content-length:[ \t]*(\d{1,15})[ \t]*\r?$", re.IGNORECASE | re.MULTILINE)
 _FIELD = re.compile(rb">?[A-Za-z][!-9;-~]*[ \t]*:|>From ")
 _USUAL_FIELD = re.compile(
-    rb"(?:[!-9;-~]+:.*\n(?:[ \t].*\n){0,20}){0,5}?"  # it need not be the first
+    rb"(?:[!-9;-~]+:.*\n(?:[ \t].*\n){0,20}){0,5}?"  # Other fields may precede the well-known one.
     rb"(?:x-|from|to|cc|subject|date|message-id|received|return-path|delivered-to|status|sender"
     rb"|reply-to|mime-version|content-|dkim-|arc-|authentication-|envelope-|in-reply-to)[^\s:]*:",
     re.IGNORECASE,
@@ -43,35 +44,40 @@ _NOT_QUOTED = re.compile(rb"^From ", re.MULTILINE)
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A message without what the mbox adds, or why it cannot be had."""
+    """A message read from an mbox file without its framing, or the `problem` that prevented
+    that.
+    """
 
     raw: bytes
-    received_ms: int | None  # from the separator line, if that has a date
+    received_ms: int | None  # The date in the separator line, if it has one.
     problem: str = ""
-    guessed: bool = False  # it would be another in another dialect
+    guessed: bool = False  # True if the bytes depend on a dialect that was only guessed.
 
 
 @dataclass(frozen=True, slots=True)
 class _Separator:
-    """A line before a message, and where it stands."""
+    """A "From " line that precedes a message, with its offsets in the file."""
 
     start: int
     end: int
     text: bytes
-    is_marked: bool  # by a byte-order mark
+    is_marked: bool  # True if a byte order mark precedes the line.
 
 
 def is_mbox(start: bytes) -> bool:
-    """Whether a file that begins so is one. Empty lines may stand before the first message."""
+    """Return whether a file that starts with these bytes is an mbox, ignoring leading blank
+    lines.
+    """
     first = _FIRST.match(start)
     line = _LINE.match(start, first.end()) if first else None
     return line is not None and _separates(start, line)
 
 
 def read(file: BinaryIO, max_bytes: int, dialect: Dialect | None = None) -> Iterator[Found]:
-    """The messages in their order. At most one is in memory, and none that is much too large.
+    """Yield the messages of an mbox file in order, holding at most one in memory.
 
-    dialect: None: mboxcl2 where the file shows it, else mboxrd.
+    A message above `max_bytes` is reported as a problem. If `dialect` is None, mboxcl2 is assumed
+    where the file shows evidence of it, and mboxrd otherwise.
     """
 
     @cache
@@ -93,14 +99,18 @@ def read(file: BinaryIO, max_bytes: int, dialect: Dialect | None = None) -> Iter
 
 
 def _framed(file: BinaryIO, max_bytes: int) -> Iterator[tuple[bytes, bytes | None, bool]]:
-    """The line before each message, its bytes still quoted, and whether its length is counted."""
+    """Yield each message's separator, its still quoted bytes and whether its Content-Length is
+    valid.
+
+    The bytes are None if the message is far above `max_bytes`.
+    """
     blocks = _Blocks(file)
     is_own = blocks.read(0, len(OWN_SENDER)) == OWN_SENDER
     line = blocks.separator(0)
     while line is not None:
         text_end, counted = blocks.end_of_text(line.end)
         following = blocks.separator(text_end)
-        # Our export does not quote "From " behind a byte-order mark.
+        # mailraft's export does not quote a "From " that follows a byte order mark.
         while is_own and line.text.startswith(OWN_SENDER) and following and following.is_marked:
             following = blocks.separator(following.end)
         size_bytes = (following.start if following else blocks.size_bytes) - line.end
@@ -110,7 +120,7 @@ def _framed(file: BinaryIO, max_bytes: int) -> Iterator[tuple[bytes, bytes | Non
 
 
 def _without_frame(raw: bytes, separator: bytes) -> bytes:
-    """Without the empty line behind it."""
+    """Remove the empty line that an mbox file appends to a message."""
     if separator.startswith(OWN_SENDER):
         raw = raw.removesuffix(b"\r\n" if separator.endswith(b"\r\n") else b"\n")
     elif raw.endswith(b"\n\r\n"):
@@ -121,7 +131,7 @@ def _without_frame(raw: bytes, separator: bytes) -> bytes:
 
 
 def _separates(data: bytes, line: re.Match[bytes]) -> bool:
-    """Whether a line that begins with "From " stands before a message."""
+    """Return whether a line that starts with "From " is a separator and not part of a body."""
     text, start, end = line[0], line.start(), line.end()
     before = data[max(0, start - 8) : start].removesuffix(_MARK).replace(b"\r\n", b"\n")
     if before and not before.endswith(b"\n"):
@@ -129,26 +139,26 @@ def _separates(data: bytes, line: re.Match[bytes]) -> bool:
     after_empty = before.endswith(b"\n\n") or not before.strip()
     if _time_ms(text) is not None:
         own = text.startswith(OWN_SENDER)
-        # Not a sentence like "From Monday 5 March 2012 10:00 we are closed".
+        # Exclude sentences such as "From Monday 5 March 2012 10:00 we are closed".
         plain = after_empty and _ASCTIME.search(text) is not None
         return own or plain or _FIELD.match(data, end) is not None
     usual = _USUAL_FIELD.match(data, end) is not None
-    if text.strip() in (b"From", b"From -"):  # Thunderbird's, not always behind an empty line
+    if text.strip() in (b"From", b"From -"):  # Thunderbird may omit the empty line before it.
         if after_empty:
             return _FIELD.match(data, end) is not None
         return data.startswith((b"X-Mozilla-", b"X-Account-Key"), end)
     return after_empty and usual and _PERHAPS.fullmatch(text) is not None
 
 
-@lru_cache(maxsize=2)  # it is asked for whether this is one, and then for the time
+@lru_cache(maxsize=2)  # Each date is parsed to recognize the separator, and again for its value.
 def _time_ms(separator: bytes) -> int | None:
-    """Its date; one without a zone is UTC (RFC 4155). None: it has none that can be read."""
+    """Return the date of a separator line, or None. Without a zone it is UTC (RFC 4155)."""
     text = separator[separator.find(b" ", len(b"From ") + 1) :]
     return dates.time_ms(text.decode("latin-1")) if _YEAR.search(text) else None
 
 
 class _Blocks:
-    """A file of which one block is in memory."""
+    """Scans an mbox file while holding only one block of it in memory."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -163,16 +173,18 @@ class _Blocks:
         return self._data[at : at + size_bytes]
 
     def _find(self, start: int, least_bytes: int) -> int:
-        """Where it is in the block, which holds so much of what follows."""
+        """Load the block that holds `least_bytes` at a file offset, and return the offset within
+        it.
+        """
         least_bytes = min(least_bytes, self.size_bytes - start)
         if not self._start <= start <= self._start + len(self._data) - least_bytes:
-            self._start = max(0, start - 8)  # with the line ends before
+            self._start = max(0, start - 8)  # Include the preceding line endings.
             self._file.seek(self._start)
             self._data = self._file.read(BLOCK_BYTES + CONTEXT_BYTES)
         return start - self._start
 
     def separator(self, start: int) -> _Separator | None:
-        """The next at or behind `start`."""
+        """Return the first separator line at or after the file offset `start`, or None."""
         while start < self.size_bytes:
             at = self._find(start, 2 * CONTEXT_BYTES)
             end = self._start + len(self._data)
@@ -188,7 +200,10 @@ class _Blocks:
         return None
 
     def end_of_text(self, start: int) -> tuple[int, bool]:
-        """Where to look for the next separator, and whether a Content-Length leads there."""
+        """Return the offset from which to search for the next separator after a message at `start`.
+
+        The second value is true if that offset comes from a valid Content-Length field.
+        """
         at = self._find(start, header.HEADER_MAX_BYTES)
         end = header.end_of(self._data, at)
         length = _LENGTH.search(self._data, at, end)

@@ -1,4 +1,4 @@
-"""Reads mail from files: an mbox, a Maildir, .eml, Apple Mail's, and folders with any of them."""
+"""An import source that reads mbox, Maildir, .eml and Apple Mail files, and directories of them."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from mailraft.cluster.migrate.sources.maildir import Maildir
 from mailraft.cluster.migrate.sources.source import Folder, Found, LeftOut, Message, Note
 
 READS_MAX = 3
-OTHERS_MAX = 3  # files that are named where none is mail
+OTHERS_MAX = 3  # The number of files to list in the error if none contains mail.
 
 _MBOX_SUFFIXES = (".mbox", ".mbx", ".mbs")
-# Thunderbird has the folders below Work in Work.sbd.
+# Thunderbird stores the subfolders of "Work" in "Work.sbd".
 _FOLDER_SUFFIXES = (*_MBOX_SUFFIXES, ".sbd", ".imapmbox")
 _STATE = re.compile(r"\.import\.(?:db(?:-wal)?|jsonl)$")
 _USUAL_FIELDS = {b"from", b"to", b"subject", b"date", b"received", b"message-id", b"return-path"}
@@ -41,36 +41,39 @@ _USUAL_FIELDS = {b"from", b"to", b"subject", b"date", b"received", b"message-id"
 
 def check_there(path: Path) -> None:
     if not path.exists():
-        raise CorpusError(f"there is no mail at {path}", "name a file or a folder")
+        raise CorpusError(f"there is no mail at {path}", "specify an existing file or directory")
     if not (path.is_file() or path.is_dir()):
-        raise CorpusError(f"{path} is no file or folder", "save the mail to a file first")
+        raise CorpusError(
+            f"{path} is not a regular file or directory", "save the mail to a file first"
+        )
 
 
 class Files:
-    """A source of mail at a path, in an order that stays the same.
+    """An import source that reads a file or directory tree, always in the same order.
 
-    What cannot be read is told, and what follows it is read on. So is a link that leads out of the
-    folder: whoever made the folder would choose what of this machine's files is imported.
+    An unreadable item is reported and skipped. So is a symbolic link that points outside the
+    directory, because otherwise the author of the directory could have any file of this machine
+    imported.
     """
 
     def __init__(self, path: Path, max_bytes: int, dialect: Dialect | None = None) -> None:
-        """Raises CorpusError if nothing is there."""
+        """Prepare to read a path. Raises CorpusError if it is not an existing file or directory."""
         check_there(path)
         self._path, self._max_bytes = path, max_bytes
         self._root = path if path.is_dir() else path.parent
         self._dialect = dialect
-        self._subscribed: set[tuple[str, ...]] = set()  # empty: all
+        self._subscribed: set[tuple[str, ...]] = set()  # If it is empty, all are subscribed.
 
     def size_bytes(self) -> int:
         return self._path.stat().st_size if self._path.is_file() else _size_bytes(self._path)
 
     def __iter__(self) -> Iterator[Found]:
-        """Raises CorpusError if none of it is mail."""
+        """Yield the folders, messages and skipped items. Raises CorpusError if there is no mail."""
         notes, below = Notes(self._root, ()), Path(f"{self._path}.sbd")
         if self._path.is_dir():
             self._subscribed = maildir.subscriptions(self._path)
             found = self._folder(self._path, (), notes)
-        elif below.is_dir():  # a folder of Thunderbird, with others in it
+        elif below.is_dir():  # This is a Thunderbird folder with subfolders.
             inside = self._folder(below, _below(below, False), notes)
             found = chain(self._file(self._path, (), notes), inside)
         else:
@@ -84,16 +87,16 @@ class Files:
                 mail = True
             yield each
         if not mail:
-            hint = "; ".join(others) or "the folder is empty"
+            hint = "; ".join(others) or "the directory is empty"
             raise CorpusError(f"there is no mail at {self._path}", hint)
 
     def _name(self, path: Path) -> str:
         return folders.readable(path.relative_to(self._root).as_posix())
 
-    # ---- folders
+    # ---- Directories -----------------------------------------------------------------------------
 
     def _folder(self, path: Path, names: tuple[str, ...], notes: Notes) -> Iterator[Found]:
-        """names: the path of its mailbox; empty: the inbox."""
+        """Yield the mail in a directory. `names` is its mailbox path, which is empty for INBOX."""
         try:
             yield from self._inside(path, names, notes)
         except OSError as error:
@@ -113,7 +116,7 @@ class Files:
             yield folder
         read = {maildir.COURIER_KEYWORDS, *(each.name for each in states.values())}
         if inside.get(apple.MESSAGES) and any((path / apple.MESSAGES).glob(f"*{apple.SUFFIX}")):
-            read.add(apple.ATTACHMENTS)  # with the messages that they belong to
+            read.add(apple.ATTACHMENTS)  # They are read together with their messages.
         for name, _ in inside:
             if name not in read and name not in exported.NAMES:
                 yield from self._entry(path / name, names, notes, in_maildir=bool(states))
@@ -130,9 +133,13 @@ class Files:
         elif path.is_dir() and not path.is_symlink():
             yield from self._folder(path, names + _below(path, in_maildir), notes)
         elif path.is_dir():
-            yield LeftOut(self._name(path), "a link to a folder that is read", lost=False)
+            yield LeftOut(
+                self._name(path),
+                "symbolic link to a directory that is already included",
+                lost=False,
+            )
         elif not kinds.OF_PROGRAMS.fullmatch(path.name):
-            yield LeftOut(self._name(path), "neither a file nor a folder", path.is_symlink())
+            yield LeftOut(self._name(path), "not a regular file or directory", path.is_symlink())
 
     def _maildir(
         self, where: Path, box: Maildir, names: tuple[str, ...], notes: Notes
@@ -143,7 +150,7 @@ class Files:
         if noted := notes.folder(where, folder):
             folder = replace(folder, path=noted.path, role=noted.role)
             yield folder
-        else:  # release 0.3.0 wrote the UIDs into the index alone
+        else:  # Version 0.3.0 wrote the UIDs only to the index.
             files = sorted(box, key=lambda file: notes.uid(box.path(file)))
         unnamed: set[str] = set()
         for file in files:
@@ -163,34 +170,39 @@ class Files:
                 uid=file.uid,
             )
             if entry := notes.entry(path):
-                # Other programs change the name of the file, and not what we noted.
+                # Other programs record flag changes in the file name and do not update the index.
                 others = {each for each in entry.keywords if not box.has_letter(each)}
                 keywords = tuple(sorted(others.union(file.keywords)))
                 yield replace(
                     notes.applied(message, entry), keywords=keywords, deleted=file.deleted
                 )
-            elif file.name.endswith(MESSAGE_SUFFIX):  # Thunderbird's: flags are within
+            elif file.name.endswith(MESSAGE_SUFFIX):  # Thunderbird keeps the flags in the header.
                 yield from _marked(message, header.fields(saved.start_of(path)), message.key)
             else:
                 yield replace(message, read=partial(self._opened, message.read))
         for file in box.later:
             name = self._name(box.path(file))
-            yield LeftOut(name, "came while the import ran", lost=False, key=_key(folder, file))
+            yield LeftOut(name, "arrived during the import", lost=False, key=_key(folder, file))
         for path in sorted(box.folders):
             yield from self._folder(path, (*names, path.parent.name, *_below(path, False)), notes)
         if unnamed:
-            why = f"keywords {', '.join(sorted(unnamed))}, of which no file tells the names"
+            why = (
+                f"keyword letters {', '.join(sorted(unnamed))} are not defined in dovecot-keywords"
+            )
             yield LeftOut("/".join(folder.path), why, lost=False)
 
-    # ---- files
+    # ---- Files -----------------------------------------------------------------------------------
 
     def _file(self, path: Path, names: tuple[str, ...] | None, notes: Notes) -> Iterator[Found]:
-        """names: of the folder's mailbox; None: the file alone is the source."""
+        """Yield the mail in a file.
+
+        `names` is the mailbox path of its directory, or None if this file is the entire source.
+        """
         alone = names is None
         names = names or ()
         lower = path.name.lower()
         try:
-            if lower.startswith("._"):  # what a Mac notes of the file of that name
+            if lower.startswith("._"):  # This is macOS metadata (AppleDouble).
                 return
             if lower.endswith(PACKED_SUFFIX):
                 yield from self._packed(path)
@@ -198,7 +210,7 @@ class Files:
                 yield from self._emlx(path)
             elif lower.endswith(MESSAGE_SUFFIX) and not alone:
                 yield self._eml(path, names, notes)
-            elif not _STATE.search(lower):  # to close it would end SQLite's lock
+            elif not _STATE.search(lower):  # Closing the state file would release SQLite's lock.
                 yield from self._by_content(path, names, notes, alone)
         except OSError as error:
             if not kinds.OF_PROGRAMS.fullmatch(path.name):
@@ -233,7 +245,7 @@ class Files:
         noted = notes.folder(path, folder)
         if noted and (noted is not folder or b"x-gmail-labels" not in header.fields(start)):
             yield (folder := noted)
-        times = DiskMap()  # the same message may be there more than once
+        times = DiskMap()  # Counts the occurrences of identical messages.
         guessed = 0
         file_name = self._name(path)
         with saved.opened(path) as file:
@@ -265,13 +277,13 @@ class Files:
                     yield from _marked(message, fields, key)
         if guessed:
             yield Note(
-                f'{file_name}: a ">" was taken off ">From " in {guessed} messages, as in mboxrd '
-                "(--dialect names another)"
+                f'{file_name}: assumed mboxrd and removed one ">" from ">From " in '
+                f"{guessed} messages (use --dialect to override)"
             )
 
     def _eml(self, path: Path, names: tuple[str, ...], notes: Notes) -> Message:
         name, stat = self._name(path), path.stat()
-        key = f"{name} {stat.st_size} {stat.st_mtime_ns}"  # another message may get its name
+        key = f"{name} {stat.st_size} {stat.st_mtime_ns}"  # A file name can be reused.
         folder = notes.folder(path.parent) or Folder(_mailbox(names))
         message = Message(folder, key, name, partial(self._read, lambda: path))
         if entry := notes.entry(path):
@@ -298,7 +310,9 @@ class Files:
         )
         if found.missing:
             parts = ", ".join(found.missing)
-            yield LeftOut(name, f"without its attachments {parts}, which Apple Mail did not load")
+            yield LeftOut(
+                name, f"attachments {parts} are missing; Apple Mail did not download them"
+            )
 
     def _packed(self, path: Path) -> Iterator[Found]:
         try:
@@ -308,14 +322,17 @@ class Files:
             yield LeftOut(self._name(path), error.message)
 
     def _read(self, find: Callable[[], Path | None]) -> bytes | None:
-        """The bytes of a file, if it is still there. It may be renamed at any moment."""
+        """Return the bytes of a file, or None if it was deleted.
+
+        Retry if it has just been renamed.
+        """
         for _ in range(READS_MAX):
             try:
                 path = find()
                 if path is None:
                     break
                 if not S_ISREG((stat := path.stat()).st_mode):
-                    raise CorpusError("is no file")
+                    raise CorpusError("not a regular file")
                 if stat.st_size > self._max_bytes:
                     raise CorpusError(f"larger than {self._max_bytes} bytes")
                 return path.read_bytes()
@@ -328,7 +345,11 @@ class Files:
     def _opened(
         self, read: Callable[[], bytes | None], changed: Callable[[bytes], bytes] = bytes
     ) -> bytes | None:
-        """The message in a file that another program wrote."""
+        """Read a message file, decompress it if necessary, and apply `transform` to its bytes.
+
+        Return None if the file was deleted. Raises CorpusError if it has a known unsupported
+        format.
+        """
         if (raw := read()) is None:
             return None
         raw = saved.unpacked(raw, self._max_bytes)
@@ -338,7 +359,11 @@ class Files:
 
 
 def _key(folder: Folder, file: maildir.File) -> str:
-    """A file that was moved away and back has its name, but another UID."""
+    """Return the key that identifies a Maildir file across import runs.
+
+    It includes the UID, because a file that was moved away and back keeps its name but gets a new
+    UID.
+    """
     return f"{'/'.join(folder.path)}/{folders.readable(file.unique)} {file.uid}"
 
 
@@ -346,7 +371,7 @@ def _size_bytes(folder: Path) -> int:
     found = 0
     with suppress(OSError), os.scandir(folder) as inside:
         for each in inside:
-            with suppress(OSError):  # renamed meanwhile
+            with suppress(OSError):  # The file may have just been renamed.
                 is_folder = each.is_dir(follow_symlinks=False)
                 found += _size_bytes(Path(each)) if is_folder else each.stat().st_size
     return found
@@ -357,15 +382,18 @@ def _same(raw: bytes) -> bytes:
 
 
 def _mailbox(names: tuple[str, ...]) -> tuple[str, ...]:
-    """The path of a mailbox for that of its folder."""
+    """Return the mailbox path for a source folder's path.
+
+    The top level and "inbox" become INBOX.
+    """
     return (INBOX, *names[1:]) if not names or names[0].upper() == INBOX else names
 
 
 def _below(path: Path, in_maildir: bool) -> tuple[str, ...]:
-    """The names that a folder or a file adds to the path of its mailbox."""
+    """Return the components that a directory or file adds to the path of its parent mailbox."""
     name = path.name
     is_maildir = any(os.access(path / state, os.F_OK) for state in maildir.STATES)
-    if name.startswith(".") and name.endswith(".directory") and not is_maildir:  # KMail's
+    if name.startswith(".") and name.endswith(".directory") and not is_maildir:  # KMail's layout.
         return (folders.decoded(name[1:].removesuffix(".directory")),)
     if name.startswith(".") and (in_maildir or is_maildir):
         return maildir.mailbox(name)
@@ -375,7 +403,9 @@ def _below(path: Path, in_maildir: bool) -> tuple[str, ...]:
 
 
 def _marked(message: Message, fields: dict[bytes, bytes], key: str) -> Iterator[Found]:
-    """The message with what its program wrote into it, in each mailbox where that has it."""
+    """Yield a message with the flags from its header, once for each Gmail label that is a
+    folder.
+    """
     found = marks.read(fields)
     if found.left_out:
         yield LeftOut(message.name, found.left_out, lost=False)

@@ -1,4 +1,4 @@
-"""Opens files that were saved again: as UTF-16, with lines that end as on old Macs, compressed."""
+"""Opens mail files that were saved as UTF-16 or UTF-32, with CR line endings, or compressed."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ import zstandard
 
 from mailraft.cluster.errors import CorpusError
 
-START_BYTES = 64 * 1024  # what is looked at
+START_BYTES = 64 * 1024  # This much of a file is read to detect its format.
 
-# By a byte-order mark, or by the first letters.
+# Wide encodings are detected by a byte order mark or by the first characters.
 _WIDE = {
     "utf-32": re.compile(rb"\xff\xfe\0\0|\0\0\xfe\xff"),
     "utf-16": re.compile(rb"\xff\xfe|\xfe\xff"),
     "utf-16-le": re.compile(rb"(?:[\n\r -~]\0){4}"),
     "utf-16-be": re.compile(rb"(?:\0[\n\r -~]){4}"),
 }
-# As Dovecot's plugin zlib leaves the files of a Maildir.
+# Dovecot's zlib plugin compresses Maildir files in these formats.
 _COMPRESSED: dict[bytes, Callable[[io.BytesIO], io.BufferedIOBase | BinaryIO]] = {
     b"\x1f\x8b\x08": gzip.open,
     b"BZh": bz2.open,
@@ -43,36 +43,44 @@ def _wide_charset(start: bytes) -> str:
 
 
 def plain(raw: bytes) -> bytes:
-    """As it was before it was saved: in UTF-8, with nothing before its header."""
+    """Convert a UTF-16 or UTF-32 message to UTF-8, and strip a leading BOM and blank lines."""
     if charset := _wide_charset(raw):
         raw = raw.decode(charset, "replace").encode()
     return _EMPTY_LINES_FIRST.sub(b"", raw.removeprefix(codecs.BOM_UTF8))
 
 
 def unpacked(raw: bytes, max_bytes: int) -> bytes:
-    """At most one byte too many. Raises CorpusError for what is compressed and damaged."""
+    """Decompress a file's content if it is compressed, returning at most `max_bytes + 1` bytes.
+
+    Raises CorpusError if the compressed data is corrupt.
+    """
     for begin, open_ in _COMPRESSED.items():
         if raw.startswith(begin):
             try:
                 with open_(io.BytesIO(raw)) as file:
                     found = file.read(max_bytes + 1)
-                if open_ is zstandard.open and len(found) <= max_bytes:  # it misses a cut end
+                if open_ is zstandard.open and len(found) <= max_bytes:  # open() misses truncation.
                     zstandard.decompress(raw, max_output_size=len(found))
                 return found
             except (OSError, EOFError, zlib.error, lzma.LZMAError, zstandard.ZstdError) as error:
-                raise CorpusError(f"compressed, and damaged: {error}") from None
+                raise CorpusError(f"the compressed file is corrupt: {error}") from None
     return raw
 
 
 def start_of(path: Path) -> bytes:
-    """How a file begins, to know what it is."""
+    """Return the first bytes of a file, with encoding and line endings normalized for detection."""
     with path.open("rb") as file:
         start = plain(file.read(START_BYTES))
     return start if b"\n" in start else start.replace(b"\r", b"\n")
 
 
 def opened(path: Path) -> BinaryIO:
-    """The file, or a temporary one with what it holds. The caller closes it."""
+    """Open a mail file for binary reading.
+
+    The caller must close it.
+
+    A file in UTF-16 or UTF-32, or with CR line endings, is converted into a temporary copy first.
+    """
     file = path.open("rb")
     start = file.read(START_BYTES)
     file.seek(0)

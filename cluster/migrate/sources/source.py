@@ -1,4 +1,4 @@
-"""What an import reads from: any source of mail yields its folders and messages like this."""
+"""The interface that every import source implements, and the items that a source yields."""
 
 from __future__ import annotations
 
@@ -11,53 +11,55 @@ from mailraft.client import MailboxRole
 
 @dataclass(frozen=True, slots=True)
 class Folder:
-    """A mailbox of the source, which is made in the account also where it has no messages.
+    """A folder of an import source.
 
-    path: names from the top, decoded. The inbox is ("INBOX",).
+    A mailbox is created for it even if it is empty.
+
+    `path` holds the decoded names, starting at the top level. The inbox is ("INBOX",).
     """
 
     path: tuple[str, ...]
-    role: MailboxRole | None = None  # None: what its name says (folders.role_of)
-    uid_validity: int = 0  # 0: the source keeps none
+    role: MailboxRole | None = None  # None means that the role is inferred from the name.
+    uid_validity: int = 0  # 0 if the source has no UIDs.
     uid_next: int = 0
     subscribed: bool = True
-    highest_modseq: int = 0  # RFC 7162; 0 if the source does not say
+    highest_modseq: int = 0  # RFC 7162. It is 0 if the source does not report it.
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A message in one folder.
+    """A message in one folder of an import source.
 
-    key: finds it again in every later run. It is the same whatever flags the message gets, and no
-    other message of the source has it. name: what people are told, to find it themselves.
+    `key` is unique within the source and identifies the message in later runs, even if its flags
+    change. `name` identifies it to the user in reports.
 
-    read: its bytes, read when they are needed: of a message that was imported before they are
-    not. None: it was deleted meanwhile. Raises CorpusError if they cannot be had; the next message
-    is read all the same.
+    `read` returns its bytes, or None if it has been deleted. It is not called for a message that
+    was already imported. It raises CorpusError if the bytes cannot be read, and the import then
+    continues with the next message.
 
-    original_id: the same wherever the source has this one message in several folders, which yield
-    it once each. It is stored once. Empty: the source does not say.
+    `original_id` is shared by the copies of one message in several folders, so that it is stored
+    only once. It is empty if the source has no such ID.
     """
 
     folder: Folder
     key: str
     name: str
     read: Callable[[], bytes | None]
-    size_bytes: int = 0  # about, for the progress bar
-    keywords: tuple[str, ...] = ()  # $seen, $answered, $flagged, $draft, $forwarded and any others
+    size_bytes: int = 0  # An estimate, for the progress bar.
+    keywords: tuple[str, ...] = ()  # For example $seen, $answered, $flagged or $draft.
     deleted: bool = False
-    received_ms: int | None = None  # since 1970; None if the source does not say
-    uid: int = 0  # 0: the source keeps none
+    received_ms: int | None = None  # Since the Unix epoch, or None if unknown.
+    uid: int = 0  # 0 if the source has no UIDs.
     original_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class LeftOut:
-    """Something that is not imported, and why. The command tells it.
+    """An item that is not imported, and the reason, which the import command prints.
 
-    lost: it is mail that should have come, which makes the exit status 1. False for what nobody
-    misses: mail that was deleted, or a program's own notes. key: of a message that is left to the
-    next run, and is not gone.
+    `lost` is true for mail that should have been imported, and makes the exit status 1. It is false
+    for harmless items such as deleted messages or metadata files. `key` is set for a message that
+    is deferred to the next run, so that it is not treated as deleted.
     """
 
     name: str
@@ -68,7 +70,7 @@ class LeftOut:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """Something that was guessed. The command tells it."""
+    """A remark about an assumption that the source made, which the import command prints."""
 
     text: str
 
@@ -77,14 +79,14 @@ Found = Folder | Message | LeftOut | Note
 
 
 class Source(Protocol):
-    """Mail somewhere else, each folder in the order of its UIDs.
+    """A source of mail to import, which yields each folder's messages in UID order.
 
-    It is read in a thread, by one at a time, and twice where an earlier import is continued: first
-    for the keys alone. So it may block, and iterating does not fetch what only `read` needs.
-    An error that ends the whole import is raised as a ClusterError.
+    It is iterated by one worker thread at a time, so it may block. When an earlier import is
+    continued, it is iterated twice, the first time only for the keys, so iterating must not fetch
+    message bodies. An error that ends the entire import is raised as a ClusterError.
     """
 
     def __iter__(self) -> Iterator[Found]: ...
 
     def size_bytes(self) -> int:
-        """About how much there is to read, for the progress bar. 0: not known."""
+        """Return the approximate total size for the progress bar, or 0 if it is unknown."""
