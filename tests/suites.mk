@@ -1,0 +1,143 @@
+# The test suites. The Makefile includes this file, and `make suites` lists its targets.
+
+WORKERS ?= 2
+SEEDS ?= 150
+SEED0 ?= 0
+INPUTS ?= 60000
+HOSTILE ?= 100000
+MINUTES ?= 60
+
+# What `make test-all` runs after `make test`. A test is skipped, with the reason, if it needs root
+# or a program that is not installed.
+ALL_SUITES := test-slow cluster faults quorum backup runbooks alerts upgrade interop mail-clients \
+	migration
+
+IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
+LONG_CLUSTER_TESTS := $(foreach subject,\
+	backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
+	tests/system/cluster/test_$(subject).py)
+CLUSTER_TESTS := $(filter-out $(LONG_CLUSTER_TESTS),$(wildcard tests/system/cluster/test_*.py))
+
+# Run the tests that match a marker expression. Tests of real processes run one at a time, because
+# two clusters on a small machine cause timeouts. (pytest 9.2 ignores xdist 3.8's xdist_group.)
+run_tests = failed=0; \
+	$(PYTEST) -m "$(1)" $(IN_PROCESS_TESTS) --numprocesses $(WORKERS) || failed=1; \
+	$(PYTEST) -m "$(1)" $(CLUSTER_TESTS) || failed=1; \
+	exit $$failed
+
+# ---- Suites --------------------------------------------------------------------------------------
+
+.PHONY: test-slow
+test-slow: $(VENV) ## the tests that `make test` leaves out because they are marked slow
+	@$(call run_tests,slow)
+
+.PHONY: smoke
+smoke: $(VENV) ## a short selection from the fault, quorum, backup and upgrade suites
+	@$(PYTEST) $(SMOKE_TESTS)
+
+SMOKE_TESTS := tests/system/faults/test_kills.py::test_kill_each_node_in_turn
+
+.PHONY: cluster
+cluster: $(VENV) ## long tests of real processes: growth, leader changes, certificate rotation
+	@$(PYTEST) $(LONG_CLUSTER_TESTS)
+
+.PHONY: faults
+faults: $(VENV) ## kills, partitions, power loss and disk faults in real clusters
+	@$(PYTEST) tests/system/faults
+
+.PHONY: quorum
+quorum: $(VENV) ## every consistency level under faults, with a check of the recorded histories
+	@$(PYTEST) tests/system/quorum tests/sim/test_quorum_reads.py
+
+.PHONY: backup
+backup: $(VENV) ## restore a destroyed cluster, and an account at 20 points in time
+	@$(PYTEST) tests/system/backup -s
+
+.PHONY: runbooks
+runbooks: $(VENV) ## follow each page of docs/runbooks on a cluster that has its fault
+	@$(PYTEST) tests/system/runbooks -s
+
+.PHONY: alerts
+alerts: $(VENV) ## check that a real Prometheus fires the right alerts for each fault
+	@$(PYTEST) tests/system/alerts -s
+
+.PHONY: upgrade
+upgrade: $(VENV) ## upgrade from the last release and roll back, under load
+	@$(PYTEST) tests/compat/upgrade -s
+
+.PHONY: interop
+interop: $(VENV) ## test the gateway behind Postfix and compare it with Dovecot (needs root)
+	@$(PYTEST) tests/compat/postfix tests/compat/dovecot
+
+.PHONY: mail-clients mail-programs
+mail-clients: $(VENV) ## use the gateway with mbsync, OfflineIMAP, NeoMutt, getmail and Roundcube
+	@$(PYTEST) tests/compat/mail_clients -v -rs
+mail-programs: mail-clients
+
+.PHONY: migration moving
+migration: $(VENV) ## migrate the mail in CORPUS from Dovecot and back (needs root)
+	@MAILRAFT_MOVING_CORPUS="$${CORPUS:+$$(realpath "$$CORPUS")}" $(PYTEST) tests/compat/migration -s
+moving: migration
+
+.PHONY: roundtrip
+roundtrip: $(VENV) ## import, export and import again the mail in CORPUS, and compare the bytes
+	@MAILRAFT_ROUNDTRIP_CORPUS="$${CORPUS:+$$(realpath "$$CORPUS")}" \
+		$(PYTEST) tests/system/cluster/test_roundtrip.py -s
+
+.PHONY: imaptest
+imaptest: $(VENV) ## run the scripted tests of Dovecot's imaptest (IMAPTEST=path of the binary)
+	@[ -n "$$IMAPTEST" ] || { echo "usage: make imaptest IMAPTEST=path/to/src/imaptest" >&2; exit 2; }
+	@$(PYTEST) tests/compat/mail_clients/test_imaptest.py -s --tb=short
+
+# ---- Longer runs of the randomized tests ---------------------------------------------------------
+
+.PHONY: sim
+sim: $(VENV) ## simulate Raft histories (SEEDS=count, SEED0=first seed)
+	@$(BIN)/python -m tests.sim.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS)
+
+.PHONY: disasters
+disasters: $(VENV) ## simulate combined disasters, recovery and backups (SEEDS, SEED0)
+	@$(BIN)/python -m tests.sim.disasters.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS)
+
+.PHONY: readers
+readers: $(VENV) ## check random API calls against a model while processes are killed (MINUTES, SEED)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.readers.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: imap-model
+imap-model: $(VENV) ## check random IMAP clients on two gateways against a model (MINUTES, SEED)
+	@$(BIN)/python -m tests.sim.imap_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: imap-dovecot
+imap-dovecot: $(VENV) ## compare the responses to random IMAP commands with Dovecot (root; MINUTES, SEED)
+	@$(BIN)/python -m tests.compat.dovecot.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: hostile
+hostile: $(VENV) ## send malformed input to every port of a cluster (HOSTILE=number of calls, SEED0)
+	@MAILRAFT_HOSTILE_CALLS=$(HOSTILE) MAILRAFT_FUZZ_SEED=$(SEED0) \
+		$(PYTEST) tests/system/faults/test_hostile.py -s
+
+.PHONY: fuzz
+fuzz: $(VENV) ## fuzz the decoders (INPUTS=count for each, SEED0)
+	@MAILRAFT_FUZZ_INPUTS=$(INPUTS) MAILRAFT_FUZZ_SEED=$(SEED0) \
+		$(PYTEST) tests/unit/project/test_fuzz.py --numprocesses $(WORKERS) -rP
+
+build/libcore-sanitized.so: $(CORE_SOURCES)
+	@mkdir -p build
+	$(CXX) -std=c++17 -O1 -g1 -Wall -Wextra -fPIC -shared -D_GLIBCXX_ASSERTIONS \
+		-fsanitize=address,undefined -fno-sanitize-recover=all $(CORE)/core.cpp -o $@
+
+# Python is not built with a sanitizer, so the runtime is preloaded and leak detection is off.
+.PHONY: fuzz-native
+fuzz-native: $(VENV) build/libcore-sanitized.so ## compare the native core with Python under the sanitizers of GCC (INPUTS, SEED0)
+	@LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
+		ASAN_OPTIONS=detect_leaks=0 MAILRAFT_TEST_CORE=build/libcore-sanitized.so \
+		MAILRAFT_FUZZ_INPUTS=$(INPUTS) MAILRAFT_FUZZ_SEED=$(SEED0) \
+		$(PYTEST) tests/unit/node/native --quiet -s
+
+.PHONY: mutants
+mutants: $(VENV) ## reintroduce each bug of pysyncobj and check that the simulation finds it
+	@$(BIN)/python -m tests.sim.mutation
+
+.PHONY: contract-mutants
+contract-mutants: $(VENV) ## break each mail store invariant and check that its test fails
+	@$(BIN)/python -m tests.contract.mutation
