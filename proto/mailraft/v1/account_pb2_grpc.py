@@ -65,31 +65,31 @@ class AccountServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def CreateAccount(self, request, context):
-        """Creates an account with its INBOX. One that existed before and was deleted
-        starts a new incarnation: its old states answer STATE_TOO_OLD.
-        Errors: ACCOUNT_EXISTS.
+        """Creates an account with its INBOX. If a deleted account had the same ID, the new account is a
+        new incarnation, and state tokens of the old one fail with STATE_TOO_OLD. Errors:
+        ACCOUNT_EXISTS.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetAccount(self, request, context):
-        """Errors: ACCOUNT_NOT_FOUND.
+        """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListAccounts(self, request, context):
-        """Lists accounts of all shards, each once, in an order that is stable but
-        means nothing. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
+        """Lists the accounts of all shards. Each account appears once, in an order that is stable but
+        otherwise unspecified. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateAccount(self, request, context):
-        """Changes quota, attributes or undelete_window_ms. Errors: ETAG_MISMATCH,
+        """Changes the quota, the attributes or the undelete window of an account. Errors: ETAG_MISMATCH,
         LIMIT_REACHED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -97,9 +97,9 @@ class AccountServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DeleteAccount(self, request, context):
-        """Deletes an account and all its mail. It is gone for every call when this is
-        answered; its bytes are freed afterwards in bounded steps. Cannot be undone.
-        Errors: ACCOUNT_NOT_EMPTY, ETAG_MISMATCH.
+        """Permanently deletes an account and all its messages. The account is gone for all calls when
+        this RPC responds, and its storage is freed afterwards in bounded steps. Errors:
+        ACCOUNT_NOT_EMPTY, ETAG_MISMATCH.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -100,82 +100,80 @@ class AdminServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetClusterStatus(self, request, context):
-        """How the cluster does, as the leader of the meta group hears it from every
-        node twice a second.
+        """Returns the status of the cluster, which the leader of the meta group collects from every node
+        twice per second.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddNode(self, request, context):
-        """Admits a node. Replicas move to it with the next rebalance. Errors:
-        NODE_EXISTS.
+        """Adds a node to the cluster. The next rebalance moves replicas to it. Errors: NODE_EXISTS.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DrainNode(self, request, context):
-        """Takes leaderships off a node, to stop it without a gap, and keeps them off.
-        Errors: NODE_NOT_FOUND, JOB_CONFLICT.
+        """Transfers all leaderships away from a node and keeps it from leading, so that it can be stopped
+        without interrupting service. Errors: NODE_NOT_FOUND, JOB_CONFLICT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UndrainNode(self, request, context):
-        """Ends the drain: it may lead again. Errors: NODE_NOT_FOUND.
+        """Ends the drain of a node, so that it can lead shards again. Errors: NODE_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DecommissionNode(self, request, context):
-        """Moves all replicas off a node; then it leaves. Errors: NODE_NOT_FOUND,
-        NOT_ENOUGH_NODES, JOB_CONFLICT.
+        """Moves all replicas off a node, and then removes the node from the cluster. Errors:
+        NODE_NOT_FOUND, NOT_ENOUGH_NODES, JOB_CONFLICT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNode(self, request, context):
-        """Strikes out a node that is lost for good; its replicas are placed anew, from
-        the others. It must never come back. Errors: NODE_NOT_FOUND, NODE_REACHABLE,
-        NOT_ENOUGH_NODES; QUORUM_UNAVAILABLE if a shard would lose its majority.
+        """Removes a node that is permanently lost. Its replicas are rebuilt on other nodes from the
+        surviving replicas. The node must never be started again. Errors: NODE_NOT_FOUND,
+        NODE_REACHABLE, NOT_ENOUGH_NODES; QUORUM_UNAVAILABLE if a shard would lose its majority.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """Hands a shard's leadership to another of its replicas. Errors:
-        SHARD_NOT_FOUND, REPLICA_NOT_FOUND, REPLICA_LAGGING.
+        """Transfers the leadership of a shard to another of its replicas. Errors: SHARD_NOT_FOUND,
+        REPLICA_NOT_FOUND, REPLICA_LAGGING.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MoveShard(self, request, context):
-        """Moves a replica of a shard from one node to another, live. Errors:
-        SHARD_NOT_FOUND, NODE_NOT_FOUND, REPLICA_NOT_FOUND, NOT_ENOUGH_NODES,
-        JOB_CONFLICT.
+        """Moves a replica of a shard from one node to another while the shard stays available. Errors:
+        SHARD_NOT_FOUND, NODE_NOT_FOUND, REPLICA_NOT_FOUND, NOT_ENOUGH_NODES, JOB_CONFLICT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Rebalance(self, request, context):
-        """Moves replicas and leaderships to where placement wants them: about 1/N of
-        the replicas after a node more of N. Errors: JOB_CONFLICT.
+        """Moves replicas and leaderships to the nodes that the placement algorithm selects. After the Nth
+        node is added, about 1/N of the replicas move. Errors: JOB_CONFLICT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FinalizeUpgrade(self, request, context):
-        """Raises the feature level to what all nodes understand. There is no way back
-        to a version that does not. Errors: FEATURE_NOT_ENABLED if a node is too old
-        (the message names each), QUORUM_UNAVAILABLE if one cannot be asked.
+        """Raises the cluster's feature level to one that all nodes support. Afterwards, a downgrade to a
+        release that does not support that level is impossible. Errors: FEATURE_NOT_ENABLED if nodes
+        are too old (the message names each of them), QUORUM_UNAVAILABLE if a node cannot be reached.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -188,7 +186,7 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def UpdateSettings(self, request, context):
-        """Errors: ETAG_MISMATCH, LEVEL_NOT_ALLOWED.
+        """Changes the cluster-wide settings. Errors: ETAG_MISMATCH, LEVEL_NOT_ALLOWED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -45,16 +45,16 @@ class BatchServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Execute(self, request, context):
-        """Runs unary calls, of any accounts, each as if it had come alone: with its own
-        options, outcome and error. They are not atomic together and run in any
-        order, some at the same time: a call that depends on another waits for its
-        reply, or names its state in min_state. The deadline is common to all.
-        x-mailraft-account is not sent.
+        """Runs unary calls for any accounts. Each behaves as a separate call, with its own options,
+        result and error. The calls are not atomic as a group, and they run in any order, some
+        concurrently. A call that depends on another must wait for that call's response, or pass its
+        state as min_state. All calls share one deadline. The metadata key x-mailraft-account is not
+        sent.
 
-        A node answers what it can and NOT_LEADER or STALE_ROUTE for the rest; a
-        router splits by shard and joins the results. The batch fails as a whole
-        only with BAD_FIELD for its form, SHUTTING_DOWN, OVERLOADED or who the caller
-        is.
+        A node handles the items that it can, and returns NOT_LEADER or STALE_ROUTE for the others. A
+        router splits the batch by shard and merges the results. The entire batch fails only with
+        BAD_FIELD if it is malformed, with SHUTTING_DOWN or OVERLOADED, or with an authentication or
+        authorization error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -60,36 +60,35 @@ class BlobServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetBlob(self, request, context):
-        """Reads up to 1 MiB of a blob in one call, that can be coalesced with others.
-        Errors: BLOB_NOT_FOUND, MESSAGE_NOT_FOUND, BLOB_CORRUPT.
+        """Reads up to 1 MiB of a blob in a unary call, which can be part of a batch. Errors:
+        BLOB_NOT_FOUND, MESSAGE_NOT_FOUND, BLOB_CORRUPT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UploadBlob(self, request_iterator, context):
-        """Stores bytes for a later AppendMessages or DeliverMessages. For what is above
-        1 MiB, up to 50 MiB. The blob stays for 24 hours unless a message
-        references it. An upload that broke off resumes under the same request_id.
-        Errors: MESSAGE_TOO_LARGE, CONTENT_MISMATCH, UPLOAD_OFFSET_MISMATCH,
-        OVER_QUOTA.
+        """Stores bytes for a later AppendMessages or DeliverMessages call. It is intended for messages
+        above 1 MiB, and accepts up to 50 MiB. The blob is removed after 24 hours unless a message
+        references it. An interrupted upload can be resumed with the same request_id. Errors:
+        MESSAGE_TOO_LARGE, CONTENT_MISMATCH, UPLOAD_OFFSET_MISMATCH, OVER_QUOTA.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DownloadBlob(self, request, context):
-        """Reads a blob of any size, or a range of it. Errors: BLOB_NOT_FOUND,
-        MESSAGE_NOT_FOUND, BLOB_CORRUPT.
+        """Streams a blob of any size, or a range of it. Errors: BLOB_NOT_FOUND, MESSAGE_NOT_FOUND,
+        BLOB_CORRUPT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetStructure(self, request, context):
-        """Tells the MIME parts of a message with their places in its bytes, so that
-        BODY[2] is a range of GetBlob or DownloadBlob. Computed when asked. Errors:
-        MESSAGE_NOT_FOUND, BLOB_CORRUPT.
+        """Returns the MIME parts of a message with their byte offsets, so that a section such as BODY[2]
+        can be read as a range with GetBlob or DownloadBlob. The structure is computed on demand.
+        Errors: MESSAGE_NOT_FOUND, BLOB_CORRUPT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

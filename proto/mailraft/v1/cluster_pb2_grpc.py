@@ -75,52 +75,51 @@ class ClusterServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetClusterMap(self, request, context):
-        """Gets the whole map.
+        """Returns the cluster map.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchClusterMap(self, request, context):
-        """Sends the map at once and with every new epoch, and new leader hints as they
-        are learned. Errors: SHUTTING_DOWN: watch another server.
+        """Streams the cluster map immediately and on every new epoch, and streams leader hints as they
+        change. Errors: SHUTTING_DOWN, after which the client should watch another server.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListNodes(self, request, context):
-        """Lists nodes with what is known of their health, by id. Errors:
-        BAD_PAGE_TOKEN.
+        """Lists the nodes by ID, with their health as far as it is known. Errors: BAD_PAGE_TOKEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetShard(self, request, context):
-        """Errors: SHARD_NOT_FOUND.
+        """Returns a shard with the status of its replicas. Errors: SHARD_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListShards(self, request, context):
-        """Lists shards with the state of their replicas, by id. Errors:
-        BAD_PAGE_TOKEN.
+        """Lists the shards by ID, with the status of their replicas. Errors: BAD_PAGE_TOKEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Locate(self, request, context):
-        """Tells where an account is or would be. Does not tell whether it exists.
+        """Returns the slot, shard and nodes for an account ID. It does not reveal whether the account
+        exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetCapabilities(self, request, context):
-        """Tells limits, levels and features, so that a client need not guess.
+        """Returns the server's limits, allowed consistency and acknowledgement levels, and features.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

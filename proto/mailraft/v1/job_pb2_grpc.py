@@ -74,7 +74,7 @@ class JobServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetJob(self, request, context):
-        """Errors: JOB_NOT_FOUND. Jobs are kept for 30 days after they finished.
+        """Returns a job. Jobs are kept for 30 days after they finish. Errors: JOB_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -88,15 +88,15 @@ class JobServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CancelJob(self, request, context):
-        """Asks a job to stop at the next point where nothing is left half done. Errors:
-        JOB_NOT_FOUND, JOB_FINISHED, METHOD_NOT_ALLOWED, NO_LEADER.
+        """Requests that a job stop at the next safe point. Errors: JOB_NOT_FOUND, JOB_FINISHED,
+        METHOD_NOT_ALLOWED, NO_LEADER.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchJob(self, request, context):
-        """Sends the job now and after each change; ends with OK when it is finished.
+        """Streams the job immediately and after each change, and ends with OK when the job has finished.
         Errors: JOB_NOT_FOUND, SHUTTING_DOWN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

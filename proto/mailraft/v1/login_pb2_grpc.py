@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class LoginServiceStub:
-    """Needs feature level 3.
+    """Manages passwords and aliases. Requires feature level 3.
     """
 
     def __init__(self, channel):
@@ -83,71 +83,71 @@ class LoginServiceStub:
 
 
 class LoginServiceServicer:
-    """Needs feature level 3.
+    """Manages passwords and aliases. Requires feature level 3.
     """
 
     def SetPassword(self, request, context):
-        """Sets a password, in place of the one of that name. Errors: ACCOUNT_NOT_FOUND,
-        LIMIT_REACHED (16 passwords an account).
+        """Sets a password, and replaces any password with the same name. Errors: ACCOUNT_NOT_FOUND,
+        LIMIT_REACHED (16 passwords per account).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeletePassword(self, request, context):
-        """Errors: ACCOUNT_NOT_FOUND, PASSWORD_NOT_FOUND.
+        """Deletes a password. Errors: ACCOUNT_NOT_FOUND, PASSWORD_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListPasswords(self, request, context):
-        """Errors: ACCOUNT_NOT_FOUND.
+        """Lists the passwords of an account, without their hashes. Errors: ACCOUNT_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExportPasswords(self, request, context):
-        """Returns the hashes, so that a renamed account keeps its passwords. Only an operator
-        may call it, and the call is audited. Errors: ACCOUNT_NOT_FOUND.
+        """Returns the password hashes of an account, so that a renamed account can keep its passwords.
+        Only an operator may call it, and the call is audited. Errors: ACCOUNT_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CheckPassword(self, request, context):
-        """Whether this is a password of the account. From feature level 4, a weak hash that
-        matches is replaced by Argon2id. Errors: LOGIN_FAILED, the same for a wrong password
-        and for no such account; OVERLOADED when too many are checked.
+        """Verifies a password of an account. From feature level 4, a weak hash that matches is replaced
+        with Argon2id. Errors: LOGIN_FAILED, both for a wrong password and for an unknown account;
+        OVERLOADED if too many checks are in progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetAlias(self, request, context):
-        """Sets what a name stands for. Errors: ACCOUNT_EXISTS: an account has that name.
+        """Creates or replaces an alias. Errors: ACCOUNT_EXISTS if an account has that name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteAlias(self, request, context):
-        """Errors: ALIAS_NOT_FOUND.
+        """Deletes an alias. Errors: ALIAS_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetAlias(self, request, context):
-        """Errors: ALIAS_NOT_FOUND.
+        """Returns an alias with its targets. Errors: ALIAS_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListAliases(self, request, context):
-        """Aliases of one shard, in the order of their names' slots. Errors: SHARD_NOT_FOUND,
+        """Lists the aliases of one shard, ordered by the slots of their names. Errors: SHARD_NOT_FOUND,
         BAD_PAGE_TOKEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -211,7 +211,7 @@ def add_LoginServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class LoginService:
-    """Needs feature level 3.
+    """Manages passwords and aliases. Requires feature level 3.
     """
 
     @staticmethod

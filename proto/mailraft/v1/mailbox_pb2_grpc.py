@@ -65,45 +65,43 @@ class MailboxServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def CreateMailbox(self, request, context):
-        """Creates a mailbox. One of a name that existed before is a new one: new id,
-        new UIDVALIDITY. Errors: MAILBOX_EXISTS, MAILBOX_ROLE_EXISTS,
-        MAILBOX_NOT_FOUND (the parent), LIMIT_REACHED (10,000 mailboxes an account).
+        """Creates a mailbox. It has a new ID and a new UIDVALIDITY even if a deleted mailbox had the same
+        name. Errors: MAILBOX_EXISTS, MAILBOX_ROLE_EXISTS, MAILBOX_NOT_FOUND (for the parent),
+        LIMIT_REACHED (10,000 mailboxes per account).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetMailbox(self, request, context):
-        """Errors: MAILBOX_NOT_FOUND.
+        """Returns a mailbox by its ID, role or path. Errors: MAILBOX_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListMailboxes(self, request, context):
-        """Lists all mailboxes with their counts, which cost nothing, oldest first.
-        Errors: BAD_PAGE_TOKEN.
+        """Lists all mailboxes, oldest first. Their counts are included at no extra cost. Errors:
+        BAD_PAGE_TOKEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateMailbox(self, request, context):
-        """Renames, moves below another parent (with its children, atomically) or
-        changes other properties. Ids, UIDs and UIDVALIDITY stay. Errors:
-        MAILBOX_NOT_FOUND, MAILBOX_EXISTS, MAILBOX_ROLE_EXISTS, ETAG_MISMATCH,
-        LIMIT_REACHED.
+        """Renames a mailbox, moves it atomically with its children to another parent, or changes its
+        other properties. IDs, UIDs and UIDVALIDITY are preserved. Errors: MAILBOX_NOT_FOUND,
+        MAILBOX_EXISTS, MAILBOX_ROLE_EXISTS, ETAG_MISMATCH, LIMIT_REACHED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteMailbox(self, request, context):
-        """Deletes a mailbox. Its memberships go; messages that are in no other mailbox
-        are expunged (and can be undeleted, into another mailbox). It is gone for
-        every call when this is answered; a large one is cleared afterwards in
-        bounded steps. The INBOX cannot be deleted (BAD_FIELD). Errors:
-        MAILBOX_NOT_FOUND, MAILBOX_NOT_EMPTY, MAILBOX_HAS_CHILDREN, ETAG_MISMATCH.
+        """Deletes a mailbox and its memberships. Messages that are in no other mailbox are expunged, and
+        can be undeleted into another mailbox. The mailbox is gone for all calls when this RPC
+        responds; a large one is cleared afterwards in bounded steps. The INBOX cannot be deleted
+        (BAD_FIELD). Errors: MAILBOX_NOT_FOUND, MAILBOX_NOT_EMPTY, MAILBOX_HAS_CHILDREN, ETAG_MISMATCH.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

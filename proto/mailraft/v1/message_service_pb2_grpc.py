@@ -29,13 +29,14 @@ if _version_not_supported:
 
 
 class MessageServiceStub:
-    """A mutation of many messages touches at most 1,000 in one command, which is
-    atomic. A MessageSelector by ids holds no more. One by UIDs may: then the call
-    does the first 1,000 in UID order and answers the UIDs that remain, which the
-    caller sends again under another request_id (our client does so by itself).
-    Make these ids follow from the first, by any rule that gives the same again and
-    keeps its time: then all of it can be repeated after an error. What is done
-    answers as the first time, with the UIDs that remained, and the rest is done.
+    """A mutation changes at most 1,000 messages in one atomic command. A MessageSelector with IDs
+    cannot exceed that limit. If a selector with UIDs does, the call processes the first 1,000
+    messages in UID order and returns the remaining UIDs, which the caller sends again with a new
+    request_id. The Python client does this automatically.
+
+    Derive each new request_id deterministically from the first one, and keep its timestamp. The
+    entire sequence can then be repeated after an error: completed calls return their original
+    responses with the remaining UIDs, and the other calls are executed.
     """
 
     def __init__(self, channel):
@@ -142,96 +143,97 @@ class MessageServiceStub:
 
 
 class MessageServiceServicer:
-    """A mutation of many messages touches at most 1,000 in one command, which is
-    atomic. A MessageSelector by ids holds no more. One by UIDs may: then the call
-    does the first 1,000 in UID order and answers the UIDs that remain, which the
-    caller sends again under another request_id (our client does so by itself).
-    Make these ids follow from the first, by any rule that gives the same again and
-    keeps its time: then all of it can be repeated after an error. What is done
-    answers as the first time, with the UIDs that remained, and the rest is done.
+    """A mutation changes at most 1,000 messages in one atomic command. A MessageSelector with IDs
+    cannot exceed that limit. If a selector with UIDs does, the call processes the first 1,000
+    messages in UID order and returns the remaining UIDs, which the caller sends again with a new
+    request_id. The Python client does this automatically.
+
+    Derive each new request_id deterministically from the first one, and keep its timestamp. The
+    entire sequence can then be repeated after an error: completed calls return their original
+    responses with the remaining UIDs, and the other calls are executed.
     """
 
     def DeliverMessages(self, request, context):
-        """Delivers mails, as LMTP does: each recipient has its own result, and an error
-        of one is no error of the call. Each recipient's part is atomic.
-        Reasons a recipient: ACCOUNT_NOT_FOUND, MAILBOX_NOT_FOUND, BLOB_NOT_FOUND,
-        OVER_QUOTA, MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED and those of
-        every mutation. A call fails as a whole only with BAD_FIELD for its form,
-        SHUTTING_DOWN, OVERLOADED or who the caller is.
+        """Delivers messages with LMTP semantics. Each recipient has its own result, each recipient's
+        delivery is atomic, and a failure for one recipient does not fail the call.
+
+        Errors per recipient: ACCOUNT_NOT_FOUND, MAILBOX_NOT_FOUND, BLOB_NOT_FOUND, OVER_QUOTA,
+        MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, and the errors of every mutation. The
+        entire call fails only with BAD_FIELD if it is malformed, with SHUTTING_DOWN or OVERLOADED, or
+        with an authentication or authorization error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AppendMessages(self, request, context):
-        """Appends messages, all or none (APPEND, RFC 9051 section 6.3.12; MULTIAPPEND,
-        RFC 3502; Email/import, RFC 8621 section 4.8). Errors: MAILBOX_NOT_FOUND,
-        BLOB_NOT_FOUND, OVER_QUOTA, MESSAGE_TOO_LARGE, CONTENT_MISMATCH,
-        LIMIT_REACHED.
+        """Appends messages atomically (APPEND, RFC 9051 section 6.3.12; MULTIAPPEND, RFC 3502;
+        Email/import, RFC 8621 section 4.8). Errors: MAILBOX_NOT_FOUND, BLOB_NOT_FOUND, OVER_QUOTA,
+        MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetMessage(self, request, context):
-        """Errors: MESSAGE_NOT_FOUND.
+        """Returns one message by its ID. Errors: MESSAGE_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BatchGetMessages(self, request, context):
-        """Gets many messages of one account, at one state (FETCH; Email/get). Errors:
-        MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN.
+        """Returns several messages of one account from a single state (FETCH in IMAP, Email/get in JMAP).
+        Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BatchGetThreads(self, request, context):
-        """Gets threads (Thread/get, RFC 8621 section 3.1).
+        """Returns threads by their IDs (Thread/get, RFC 8621 section 3.1).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListMessages(self, request, context):
-        """Lists a mailbox, page by page, at a cost that does not depend on where the
-        page is or how large the mailbox. Errors: MAILBOX_NOT_FOUND,
-        UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN, FILTER_UNSUPPORTED.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ListUids(self, request, context):
-        """Lists the UIDs of a mailbox, packed (for sequence numbers and UID SEARCH
-        ALL). Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def SearchMessages(self, request, context):
-        """Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN,
+        """Lists the messages of a mailbox in pages. The cost of a page is independent of its position and
+        of the size of the mailbox. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN,
         FILTER_UNSUPPORTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListUids(self, request, context):
+        """Lists the UIDs of a mailbox as ranges, for IMAP sequence numbers and UID SEARCH ALL. Errors:
+        MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SearchMessages(self, request, context):
+        """Searches the messages of an account or of one mailbox. Errors: MAILBOX_NOT_FOUND,
+        UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN, FILTER_UNSUPPORTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ModifyKeywords(self, request, context):
-        """Adds, removes or replaces keywords (STORE, RFC 9051 section 6.4.6, with
-        UNCHANGEDSINCE, RFC 7162 section 3.1.3). Concurrent additions to one message
-        all stay. Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, LIMIT_REACHED.
+        """Adds, removes or replaces keywords (STORE, RFC 9051 section 6.4.6, with UNCHANGEDSINCE, RFC
+        7162 section 3.1.3). Keywords that concurrent calls add to the same message are all kept.
+        Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, LIMIT_REACHED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateMemberships(self, request, context):
-        """The primitive below MoveMessages and CopyMessages: puts messages into and
-        takes them out of mailboxes and sets the flag Deleted, in one atomic step. Errors:
+        """Adds messages to mailboxes, removes them from mailboxes and sets their Deleted flags in one
+        atomic step. It is the general form of MoveMessages and CopyMessages. Errors:
         MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, LAST_MEMBERSHIP.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -239,8 +241,8 @@ class MessageServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def MoveMessages(self, request, context):
-        """Moves messages from one mailbox to another (MOVE, RFC 6851). At every moment
-        each is in exactly one of the two. The ids stay. Errors: MAILBOX_NOT_FOUND,
+        """Moves messages atomically from one mailbox to another (MOVE, RFC 6851), so that each message is
+        always in exactly one of the two. The messages keep their IDs. Errors: MAILBOX_NOT_FOUND,
         UID_VALIDITY_MISMATCH.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -248,66 +250,65 @@ class MessageServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CopyMessages(self, request, context):
-        """Copies messages into a mailbox (COPY, RFC 9051 section 6.4.7). Errors:
-        MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, OVER_QUOTA (DUPLICATE).
+        """Copies messages into a mailbox (COPY, RFC 9051 section 6.4.7). Errors: MAILBOX_NOT_FOUND,
+        UID_VALIDITY_MISMATCH, OVER_QUOTA (only in the mode DUPLICATE).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExpungeMessages(self, request, context):
-        """Removes messages (EXPUNGE and UID EXPUNGE, RFC 9051 section 6.4.9; Email/set
-        destroy). They count against the quota no more, and can be undeleted for
-        the mailbox' undelete window. Errors: MAILBOX_NOT_FOUND,
-        UID_VALIDITY_MISMATCH.
+        """Expunges messages (EXPUNGE and UID EXPUNGE, RFC 9051 section 6.4.9; destroy in Email/set). They
+        no longer count toward the quota, and can be undeleted during the mailbox's undelete window.
+        Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UndeleteMessages(self, request, context):
-        """Brings expunged messages back, under their ids and with new UIDs. Those of a
-        mailbox that was deleted are among them at once; after a very large one this takes
-        longer (DEADLINE_EXCEEDED: try again). Errors: MAILBOX_NOT_FOUND, OVER_QUOTA.
+        """Restores expunged messages with their original IDs and new UIDs. This includes the messages of
+        a mailbox that was just deleted; after a very large mailbox the call takes longer, and should
+        be retried if it fails with DEADLINE_EXCEEDED. Errors: MAILBOX_NOT_FOUND, OVER_QUOTA.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListChanges(self, request, context):
-        """Errors: STATE_TOO_OLD.
+        """Lists the changes to an account since a given state. Errors: STATE_TOO_OLD.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListMailboxChanges(self, request, context):
-        """Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH, STATE_TOO_OLD.
+        """Lists the changes to a mailbox since a given MODSEQ. Errors: MAILBOX_NOT_FOUND,
+        UID_VALIDITY_MISMATCH, STATE_TOO_OLD.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request_iterator, context):
-        """Tells of changes in many accounts over one stream. Errors of one account are
-        told by WatchEnd; the stream ends with SHUTTING_DOWN when its server does.
+        """Streams change notifications for many accounts. An error that concerns one account is reported
+        as a WatchEnd event. The stream ends with SHUTTING_DOWN when the server stops.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchShard(self, request, context):
-        """Tells of all changes in a shard, for indexers. Errors: SHARD_NOT_FOUND,
-        STATE_TOO_OLD, METHOD_NOT_ALLOWED.
+        """Streams all changes in a shard, for use by indexers. Errors: SHARD_NOT_FOUND, STATE_TOO_OLD,
+        METHOD_NOT_ALLOWED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WaitCommitted(self, request, context):
-        """Waits until it is certain what became of a mutation, notably one that was
-        acknowledged as ACCEPTED. Errors: COMMIT_UNKNOWN when the deadline passes
-        first, REQUEST_ID_TOO_OLD.
+        """Waits until the outcome of a mutation is known, typically one that was acknowledged at
+        ACCEPTED. Errors: COMMIT_UNKNOWN if the deadline expires first, REQUEST_ID_TOO_OLD.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -420,13 +421,14 @@ def add_MessageServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class MessageService:
-    """A mutation of many messages touches at most 1,000 in one command, which is
-    atomic. A MessageSelector by ids holds no more. One by UIDs may: then the call
-    does the first 1,000 in UID order and answers the UIDs that remain, which the
-    caller sends again under another request_id (our client does so by itself).
-    Make these ids follow from the first, by any rule that gives the same again and
-    keeps its time: then all of it can be repeated after an error. What is done
-    answers as the first time, with the UIDs that remained, and the rest is done.
+    """A mutation changes at most 1,000 messages in one atomic command. A MessageSelector with IDs
+    cannot exceed that limit. If a selector with UIDs does, the call processes the first 1,000
+    messages in UID order and returns the remaining UIDs, which the caller sends again with a new
+    request_id. The Python client does this automatically.
+
+    Derive each new request_id deterministically from the first one, and keep its timestamp. The
+    entire sequence can then be repeated after an error: completed calls return their original
+    responses with the remaining UIDs, and the other calls are executed.
     """
 
     @staticmethod

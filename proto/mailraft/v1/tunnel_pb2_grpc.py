@@ -45,19 +45,19 @@ class TunnelServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Tunnel(self, request_iterator, context):
-        """Carries unary calls of mailraft.v1. Each is checked, limited, counted and
-        audited as if it had come alone, with the certificate and the metadata of the
-        stream. They run at the same time and are answered in any order, each once.
+        """Carries unary calls of mailraft.v1. Each call is authorized, rate-limited, counted and audited
+        like a separate call, with the certificate and metadata of the stream. The calls run
+        concurrently, and each receives exactly one response, in any order.
 
-        The first response is `opened`. A server before 0.4.0 answers UNIMPLEMENTED:
-        call it directly. While 64 calls are unanswered no more are read. When the
-        caller ends its side, or the server stops, the open calls are answered and
-        `closed` follows. When the stream ends without that, its open calls are
-        cancelled, and what they have done is not known.
+        The first response is `opened`. A server before 0.4.0 returns UNIMPLEMENTED and must be called
+        directly. The server stops reading requests while 64 calls are outstanding. When the client
+        half-closes the stream or the server shuts down, the outstanding calls are completed and
+        `closed` is sent. If the stream ends without `closed`, its outstanding calls are cancelled and
+        their outcome is unknown.
 
-        The stream fails with BAD_FIELD for a message that is no TunnelRequest, with
-        LIMIT_REACHED for one above 4 MiB, and with OVERLOADED when a response is not
-        read for 30 seconds.
+        The stream fails with BAD_FIELD for a message that is not a TunnelRequest, with LIMIT_REACHED
+        for a message above 4 MiB, and with OVERLOADED if the client does not read a response for 30
+        seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -40,7 +40,7 @@ Global___AuditBodiesRequest: _TypeAlias = AuditBodiesRequest  # noqa: Y015
 
 @_typing.final
 class AuditBodiesResponse(_message.Message):
-    """What was counted up to here; now and then, and at the end."""
+    """The counts so far. A response is sent periodically and at the end of the audit."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -56,23 +56,27 @@ class AuditBodiesResponse(_message.Message):
     ORPHANS_FIELD_NUMBER: _builtins.int
     COMPLETE_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
-    """The replica's when the audit began: what came later is not looked at."""
+    """The replica's applied index when the audit started. Later entries are not checked."""
     stored: _builtins.int
-    """Bodies that are stored, and what they take."""
+    """The number of stored bodies and their total stored size."""
     stored_bytes: _builtins.int
     referenced: _builtins.int
-    """Bodies that something refers to, and how often in all."""
+    """The number of bodies that are referenced, and the total number of references."""
     references: _builtins.int
     waiting: _builtins.int
-    """Stored bodies that nothing refers to, and that are known to be removed: when their time has
-    come, or when their entry leaves the log. Complete at the end.
+    """The number of unreferenced bodies that are scheduled for removal, either after their grace
+    period or when their log entry is compacted. Final only in the last response.
     """
     missing_count: _builtins.int
-    """The state knows them, and they are not stored. All are counted, the first ones named."""
+    """Bodies that the state refers to but that are not stored. All of them are counted, but only the
+    first few are listed.
+    """
     orphan_count: _builtins.int
-    """Stored, and the state does not know them. Known at the end; as with `missing`."""
+    """Bodies that are stored but unknown to the state. They are reported in the last response. All of
+    them are counted, but only the first few are listed.
+    """
     complete: _builtins.bool
-    """The last response: everything was looked at."""
+    """True in the last response, after everything has been checked."""
     @_builtins.property
     def missing(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.BodyPosition]: ...
     @_builtins.property
@@ -106,7 +110,7 @@ class ScrubRequest(_message.Message):
 
     BEGIN_FIELD_NUMBER: _builtins.int
     begin: _builtins.bool
-    """Have it read everything now, unless it does already."""
+    """Starts a scrub pass now, unless one is already running."""
     def __init__(
         self,
         *,
@@ -122,7 +126,7 @@ Global___ScrubRequest: _TypeAlias = ScrubRequest  # noqa: Y015
 
 @_typing.final
 class ScrubResponse(_message.Message):
-    """Times are milliseconds since the Unix epoch."""
+    """The status of a node's scrub. Times are milliseconds since the Unix epoch."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -140,24 +144,26 @@ class ScrubResponse(_message.Message):
     REPAIRS_COMPLETED_FIELD_NUMBER: _builtins.int
     KEPT_COPIES_FIELD_NUMBER: _builtins.int
     passes: _builtins.int
-    """Rises with every pass that ended."""
+    """The number of scrub passes that have ended."""
     running: _builtins.bool
     begun_ms: _builtins.int
-    """When the pass under way began, else the last one."""
+    """The start time of the running pass, or of the last pass if none is running."""
     completed_ms: _builtins.int
-    """When everything had been read last, and how much that was; 0: never yet."""
+    """When the last complete pass ended, and how many bytes it read. 0 if no pass has completed."""
     completed_bytes: _builtins.int
     read_bytes: _builtins.int
-    """By the pass under way."""
+    """The number of bytes that the running pass has read."""
     errors: _builtins.int
-    """Found ever since the folder was made."""
+    """The number of errors found since the data directory was created."""
     repairing: _builtins.str
-    """As in ControlService.ReportResponse."""
+    """`repairing` and `damage` have the same meaning as in ReportResponse."""
     damage: _builtins.str
     repairs_completed: _builtins.int
     @_builtins.property
     def waiting(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Groups whose replica here is set aside, and those whose replica is being fetched again."""
+        """The groups whose local replica is quarantined (`waiting`), and the groups whose local replica
+        is being rebuilt from its peers (`fetching`).
+        """
 
     @_builtins.property
     def fetching(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AuditServiceStub:
-    """What an administrator (the certificate "admin") may ask a node about what it stores.
+    """Lets operators and auditors check the integrity of the data that a node stores.
     """
 
     def __init__(self, channel):
@@ -48,21 +48,23 @@ class AuditServiceStub:
 
 
 class AuditServiceServicer:
-    """What an administrator (the certificate "admin") may ask a node about what it stores.
+    """Lets operators and auditors check the integrity of the data that a node stores.
     """
 
     def AuditBodies(self, request, context):
-        """Compares the bodies that a replica's state knows of with those that lie in its store, as both
-        were at one moment, while writes go on. Reads all of them, throttled, one audit a node at a
-        time. Errors: RESOURCE_EXHAUSTED: another audit runs. NOT_FOUND: no replica here. DATA_LOSS:
-        what is stored cannot be read.
+        """Compares the message bodies that a replica's state refers to with the bodies in its store. Both
+        are read from one snapshot while writes continue. The audit reads every body at a limited rate,
+        and a node runs one audit at a time.
+
+        Errors: RESOURCE_EXHAUSTED if another audit is running, NOT_FOUND if the node has no replica of
+        the group, DATA_LOSS if the stored data cannot be read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Scrub(self, request, context):
-        """What the scrub of this node has found, and what is being repaired here.
+        """Returns the results of this node's scrub and the state of its repairs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -90,7 +92,7 @@ def add_AuditServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AuditService:
-    """What an administrator (the certificate "admin") may ask a node about what it stores.
+    """Lets operators and auditors check the integrity of the data that a node stores.
     """
 
     @staticmethod

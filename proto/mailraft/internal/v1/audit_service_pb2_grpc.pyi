@@ -27,37 +27,41 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class AuditServiceStub:
-    """What an administrator (the certificate "admin") may ask a node about what it stores."""
+    """Lets operators and auditors check the integrity of the data that a node stores."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AuditServiceAsyncStub: ...
     AuditBodies: _grpc.UnaryStreamMultiCallable[_audit_service_pb2.AuditBodiesRequest, _audit_service_pb2.AuditBodiesResponse]
-    """Compares the bodies that a replica's state knows of with those that lie in its store, as both
-    were at one moment, while writes go on. Reads all of them, throttled, one audit a node at a
-    time. Errors: RESOURCE_EXHAUSTED: another audit runs. NOT_FOUND: no replica here. DATA_LOSS:
-    what is stored cannot be read.
+    """Compares the message bodies that a replica's state refers to with the bodies in its store. Both
+    are read from one snapshot while writes continue. The audit reads every body at a limited rate,
+    and a node runs one audit at a time.
+
+    Errors: RESOURCE_EXHAUSTED if another audit is running, NOT_FOUND if the node has no replica of
+    the group, DATA_LOSS if the stored data cannot be read.
     """
     Scrub: _grpc.UnaryUnaryMultiCallable[_audit_service_pb2.ScrubRequest, _audit_service_pb2.ScrubResponse]
-    """What the scrub of this node has found, and what is being repaired here."""
+    """Returns the results of this node's scrub and the state of its repairs."""
 
 @_typing.type_check_only
 class AuditServiceAsyncStub(AuditServiceStub):
-    """What an administrator (the certificate "admin") may ask a node about what it stores."""
+    """Lets operators and auditors check the integrity of the data that a node stores."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     AuditBodies: _aio.UnaryStreamMultiCallable[_audit_service_pb2.AuditBodiesRequest, _audit_service_pb2.AuditBodiesResponse]  # type: ignore[assignment]
-    """Compares the bodies that a replica's state knows of with those that lie in its store, as both
-    were at one moment, while writes go on. Reads all of them, throttled, one audit a node at a
-    time. Errors: RESOURCE_EXHAUSTED: another audit runs. NOT_FOUND: no replica here. DATA_LOSS:
-    what is stored cannot be read.
+    """Compares the message bodies that a replica's state refers to with the bodies in its store. Both
+    are read from one snapshot while writes continue. The audit reads every body at a limited rate,
+    and a node runs one audit at a time.
+
+    Errors: RESOURCE_EXHAUSTED if another audit is running, NOT_FOUND if the node has no replica of
+    the group, DATA_LOSS if the stored data cannot be read.
     """
     Scrub: _aio.UnaryUnaryMultiCallable[_audit_service_pb2.ScrubRequest, _audit_service_pb2.ScrubResponse]  # type: ignore[assignment]
-    """What the scrub of this node has found, and what is being repaired here."""
+    """Returns the results of this node's scrub and the state of its repairs."""
 
 class AuditServiceServicer(metaclass=_abc_1.ABCMeta):
-    """What an administrator (the certificate "admin") may ask a node about what it stores."""
+    """Lets operators and auditors check the integrity of the data that a node stores."""
 
     @_abc_1.abstractmethod
     def AuditBodies(
@@ -65,10 +69,12 @@ class AuditServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _audit_service_pb2.AuditBodiesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_audit_service_pb2.AuditBodiesResponse], _abc.AsyncIterator[_audit_service_pb2.AuditBodiesResponse]]:
-        """Compares the bodies that a replica's state knows of with those that lie in its store, as both
-        were at one moment, while writes go on. Reads all of them, throttled, one audit a node at a
-        time. Errors: RESOURCE_EXHAUSTED: another audit runs. NOT_FOUND: no replica here. DATA_LOSS:
-        what is stored cannot be read.
+        """Compares the message bodies that a replica's state refers to with the bodies in its store. Both
+        are read from one snapshot while writes continue. The audit reads every body at a limited rate,
+        and a node runs one audit at a time.
+
+        Errors: RESOURCE_EXHAUSTED if another audit is running, NOT_FOUND if the node has no replica of
+        the group, DATA_LOSS if the stored data cannot be read.
         """
 
     @_abc_1.abstractmethod
@@ -77,6 +83,6 @@ class AuditServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _audit_service_pb2.ScrubRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_audit_service_pb2.ScrubResponse, _abc.Awaitable[_audit_service_pb2.ScrubResponse]]:
-        """What the scrub of this node has found, and what is being repaired here."""
+        """Returns the results of this node's scrub and the state of its repairs."""
 
 def add_AuditServiceServicer_to_server(servicer: AuditServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

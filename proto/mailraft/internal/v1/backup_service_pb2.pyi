@@ -30,9 +30,9 @@ class ReadShardRequest(_message.Message):
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     bodies_above: _builtins.int
-    """Bodies of entries up to this one are not sent."""
+    """The bodies of log entries up to and including this index are not sent."""
     bytes_per_s: _builtins.int
-    """At most what the node allows; 0: that."""
+    """The transfer rate, which is capped at the node's limit. 0 means the node's limit."""
     def __init__(
         self,
         *,
@@ -50,7 +50,7 @@ Global___ReadShardRequest: _TypeAlias = ReadShardRequest  # noqa: Y015
 
 @_typing.final
 class ReadShardResponse(_message.Message):
-    """In order: one begin, packs, one end."""
+    """One frame of the stream, which consists of one `begin`, any number of `pack`s and one `end`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -90,15 +90,16 @@ class ReadShardBegin(_message.Message):
     TIME_MS_FIELD_NUMBER: _builtins.int
     CONFIGURATION_VERSION_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """The last entry whose effects are in it."""
+    """The index and term of the last log entry that the snapshot includes."""
     term: _builtins.int
     digest: _builtins.bytes
-    """As in ShardRecord."""
+    """The state digest at that entry; see ShardRecord."""
     time_ms: _builtins.int
-    """The node's wall clock, before anything was read."""
+    """The node's wall-clock time before it read any data."""
     configuration_version: _builtins.int
-    """Of the shard's members. It tells how often they were forced (docs/decisions/0020), and so which
-    history this is of. 0: the node's release does not tell.
+    """The version of the shard's Raft configuration. It encodes how often a quorum was forced
+    (docs/decisions/0020), and thereby identifies the history to which the snapshot belongs. 0 if
+    the node's release does not report it.
     """
     def __init__(
         self,
@@ -126,7 +127,7 @@ class ReadLogRequest(_message.Message):
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     after_index: _builtins.int
-    """Entries behind this one."""
+    """Only entries after this index are sent."""
     bytes_per_s: _builtins.int
     def __init__(
         self,
@@ -145,7 +146,9 @@ Global___ReadLogRequest: _TypeAlias = ReadLogRequest  # noqa: Y015
 
 @_typing.final
 class ReadLogResponse(_message.Message):
-    """Entries in order, in any number of responses; the last one is `complete`."""
+    """Log entries in order. The stream has any number of responses, and the last one has `complete`
+    set.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -157,15 +160,16 @@ class ReadLogResponse(_message.Message):
     CONFIGURATION_VERSION_FIELD_NUMBER: _builtins.int
     complete: _builtins.bool
     time_ms: _builtins.int
-    """With `complete`: the node's wall clock before it looked. What was acknowledged before is in the
-    entries up to `applied_index`, all of which were sent, or lie at or below after_index.
+    """Set with `complete`: the node's wall-clock time before it read the log. Every write that was
+    acknowledged before that time is in an entry up to `applied_index`. Each of those entries was
+    either sent or is at or below `after_index`.
     """
     applied_index: _builtins.int
     gap: _builtins.bool
-    """With `complete`: the log does not reach back so far. Nothing was sent."""
+    """Set with `complete` if the log no longer reaches back to `after_index`. No entries were sent."""
     configuration_version: _builtins.int
-    """With `complete`: as in ReadShardBegin. Where it tells another history than after_index is of,
-    what was sent does not follow.
+    """Set with `complete`; see ReadShardBegin. If it identifies a different history than the one to
+    which `after_index` belongs, the entries that were sent do not continue that history.
     """
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[_raft_pb2.LogEntry]: ...
@@ -238,10 +242,10 @@ class MessageContent(_message.Message):
     EXPUNGED_FIELD_NUMBER: _builtins.int
     INTERNAL_TIME_MS_FIELD_NUMBER: _builtins.int
     message: _builtins.int
-    """Its number."""
+    """The message number within the account."""
     sha256: _builtins.bytes
     expunged: _builtins.bool
-    """It was expunged, and can be undeleted."""
+    """True if the message was expunged and can still be undeleted."""
     internal_time_ms: _builtins.int
     def __init__(
         self,
@@ -273,16 +277,16 @@ class CreateRestoredRequest(_message.Message):
     LAST_UID_VALIDITY_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     validate_only: _builtins.bool
-    """Says that the node knows this call, and does nothing."""
+    """Only checks that the node supports this RPC, and changes nothing."""
     account_id: _builtins.str
     quota_bytes: _builtins.int
     quota_messages: _builtins.int
     undelete_window_ms: _builtins.int
     restore_epoch: _builtins.int
-    """As in the command CreateAccount."""
+    """These fields have the same meaning as in the command CreateAccount."""
     last_uid_validity: _builtins.int
     request_id: _builtins.bytes
-    """UUIDv7."""
+    """The idempotency key, a UUIDv7."""
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
     def __init__(
@@ -323,7 +327,7 @@ Global___CreateRestoredResponse: _TypeAlias = CreateRestoredResponse  # noqa: Y0
 
 @_typing.final
 class LogSegment(_message.Message):
-    """A segment of the archived log, as it lies in a backup store: entries of all shards."""
+    """A segment of the archived log in a backup store. It holds entries of all shards."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -354,16 +358,17 @@ class ShardLog(_message.Message):
     TIME_MS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     last_index: _builtins.int
-    """The last one archived, here or in an earlier segment."""
+    """The index of the last entry that is archived in this segment or an earlier one."""
     configuration_version: _builtins.int
-    """Of the shard's members, when last_index was archived: tells which history that is of, as in
-    ReadShardBegin. One segment holds one history of a shard. 0: an earlier release archived it.
+    """The version of the shard's Raft configuration when `last_index` was archived. It identifies the
+    history; see ReadShardBegin. A segment holds only one history of a shard. 0 if an earlier
+    release wrote the segment.
     """
     time_ms: _builtins.int
-    """What was acknowledged in that history before this time is archived. 0: not known."""
+    """Every write that was acknowledged in that history before this time is archived. 0 if unknown."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[_raft_pb2.LogEntry]:
-        """In order, without a gap."""
+        """Consecutive log entries in order."""
 
     def __init__(
         self,

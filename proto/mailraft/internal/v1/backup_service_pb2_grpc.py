@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class BackupServiceStub:
-    """What an administrator (the certificate "admin") may ask a node for, to back up the shards that it
-    has a replica of, and to bring accounts back (docs/decisions/0012).
+    """Lets an operator back up the shards of which a node has a replica, and restore accounts
+    (docs/decisions/0012).
     """
 
     def __init__(self, channel):
@@ -59,38 +59,41 @@ class BackupServiceStub:
 
 
 class BackupServiceServicer:
-    """What an administrator (the certificate "admin") may ask a node for, to back up the shards that it
-    has a replica of, and to bring accounts back (docs/decisions/0012).
+    """Lets an operator back up the shards of which a node has a replica, and restore accounts
+    (docs/decisions/0012).
     """
 
     def ReadShard(self, request, context):
-        """The shard as it is at one applied index, with everything acknowledged before the call, while
-        writes go on. At a limited rate; one at a time a node. Errors: RESOURCE_EXHAUSTED: another one
-        runs. NOT_FOUND: no replica here. UNAVAILABLE: no quorum. DATA_LOSS: what is stored cannot be
-        read.
+        """Streams a snapshot of the shard at one applied index while writes continue. The snapshot
+        includes every write that was acknowledged before the call. The rate is limited, and a node
+        serves one such call at a time.
+
+        Errors: RESOURCE_EXHAUSTED if another call is running, NOT_FOUND if the node has no replica of
+        the shard, UNAVAILABLE if there is no quorum, DATA_LOSS if the stored data cannot be read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadLog(self, request, context):
-        """Committed entries behind an index, up to the last one that was acknowledged before the call.
-        Errors as of ReadShard.
+        """Streams the committed log entries after a given index, up to the last entry that was
+        acknowledged before the call. Errors: the same as for ReadShard.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadContents(self, request, context):
-        """What an account has now: which message is which, by the bytes, without reading them. In order of
-        their numbers. Errors as of ReadShard, and ACCOUNT_NOT_FOUND.
+        """Streams the content hash of every message that an account has now, in order of message number,
+        without reading the bodies. Errors: the same as for ReadShard, and ACCOUNT_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateRestored(self, request, context):
-        """Creates an account that lived in another cluster: above its last state there. On the leader.
+        """Creates an account that is being restored from another cluster. Its state is ordered after its
+        last state in that cluster. Must be sent to the shard's leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -128,8 +131,8 @@ def add_BackupServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BackupService:
-    """What an administrator (the certificate "admin") may ask a node for, to back up the shards that it
-    has a replica of, and to bring accounts back (docs/decisions/0012).
+    """Lets an operator back up the shards of which a node has a replica, and restore accounts
+    (docs/decisions/0012).
     """
 
     @staticmethod

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BackupServiceStub:
-    """What an administrator (the certificate "admin") may ask a node for, to back up the shards that it
-    has a replica of, and to bring accounts back (docs/decisions/0012).
+    """Lets an operator back up the shards of which a node has a replica, and restore accounts
+    (docs/decisions/0012).
     """
 
     @_typing.overload
@@ -36,49 +36,57 @@ class BackupServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> BackupServiceAsyncStub: ...
     ReadShard: _grpc.UnaryStreamMultiCallable[_backup_service_pb2.ReadShardRequest, _backup_service_pb2.ReadShardResponse]
-    """The shard as it is at one applied index, with everything acknowledged before the call, while
-    writes go on. At a limited rate; one at a time a node. Errors: RESOURCE_EXHAUSTED: another one
-    runs. NOT_FOUND: no replica here. UNAVAILABLE: no quorum. DATA_LOSS: what is stored cannot be
-    read.
+    """Streams a snapshot of the shard at one applied index while writes continue. The snapshot
+    includes every write that was acknowledged before the call. The rate is limited, and a node
+    serves one such call at a time.
+
+    Errors: RESOURCE_EXHAUSTED if another call is running, NOT_FOUND if the node has no replica of
+    the shard, UNAVAILABLE if there is no quorum, DATA_LOSS if the stored data cannot be read.
     """
     ReadLog: _grpc.UnaryStreamMultiCallable[_backup_service_pb2.ReadLogRequest, _backup_service_pb2.ReadLogResponse]
-    """Committed entries behind an index, up to the last one that was acknowledged before the call.
-    Errors as of ReadShard.
+    """Streams the committed log entries after a given index, up to the last entry that was
+    acknowledged before the call. Errors: the same as for ReadShard.
     """
     ReadContents: _grpc.UnaryStreamMultiCallable[_backup_service_pb2.ReadContentsRequest, _backup_service_pb2.ReadContentsResponse]
-    """What an account has now: which message is which, by the bytes, without reading them. In order of
-    their numbers. Errors as of ReadShard, and ACCOUNT_NOT_FOUND.
+    """Streams the content hash of every message that an account has now, in order of message number,
+    without reading the bodies. Errors: the same as for ReadShard, and ACCOUNT_NOT_FOUND.
     """
     CreateRestored: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.CreateRestoredRequest, _backup_service_pb2.CreateRestoredResponse]
-    """Creates an account that lived in another cluster: above its last state there. On the leader."""
+    """Creates an account that is being restored from another cluster. Its state is ordered after its
+    last state in that cluster. Must be sent to the shard's leader.
+    """
 
 @_typing.type_check_only
 class BackupServiceAsyncStub(BackupServiceStub):
-    """What an administrator (the certificate "admin") may ask a node for, to back up the shards that it
-    has a replica of, and to bring accounts back (docs/decisions/0012).
+    """Lets an operator back up the shards of which a node has a replica, and restore accounts
+    (docs/decisions/0012).
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ReadShard: _aio.UnaryStreamMultiCallable[_backup_service_pb2.ReadShardRequest, _backup_service_pb2.ReadShardResponse]  # type: ignore[assignment]
-    """The shard as it is at one applied index, with everything acknowledged before the call, while
-    writes go on. At a limited rate; one at a time a node. Errors: RESOURCE_EXHAUSTED: another one
-    runs. NOT_FOUND: no replica here. UNAVAILABLE: no quorum. DATA_LOSS: what is stored cannot be
-    read.
+    """Streams a snapshot of the shard at one applied index while writes continue. The snapshot
+    includes every write that was acknowledged before the call. The rate is limited, and a node
+    serves one such call at a time.
+
+    Errors: RESOURCE_EXHAUSTED if another call is running, NOT_FOUND if the node has no replica of
+    the shard, UNAVAILABLE if there is no quorum, DATA_LOSS if the stored data cannot be read.
     """
     ReadLog: _aio.UnaryStreamMultiCallable[_backup_service_pb2.ReadLogRequest, _backup_service_pb2.ReadLogResponse]  # type: ignore[assignment]
-    """Committed entries behind an index, up to the last one that was acknowledged before the call.
-    Errors as of ReadShard.
+    """Streams the committed log entries after a given index, up to the last entry that was
+    acknowledged before the call. Errors: the same as for ReadShard.
     """
     ReadContents: _aio.UnaryStreamMultiCallable[_backup_service_pb2.ReadContentsRequest, _backup_service_pb2.ReadContentsResponse]  # type: ignore[assignment]
-    """What an account has now: which message is which, by the bytes, without reading them. In order of
-    their numbers. Errors as of ReadShard, and ACCOUNT_NOT_FOUND.
+    """Streams the content hash of every message that an account has now, in order of message number,
+    without reading the bodies. Errors: the same as for ReadShard, and ACCOUNT_NOT_FOUND.
     """
     CreateRestored: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.CreateRestoredRequest, _backup_service_pb2.CreateRestoredResponse]  # type: ignore[assignment]
-    """Creates an account that lived in another cluster: above its last state there. On the leader."""
+    """Creates an account that is being restored from another cluster. Its state is ordered after its
+    last state in that cluster. Must be sent to the shard's leader.
+    """
 
 class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
-    """What an administrator (the certificate "admin") may ask a node for, to back up the shards that it
-    has a replica of, and to bring accounts back (docs/decisions/0012).
+    """Lets an operator back up the shards of which a node has a replica, and restore accounts
+    (docs/decisions/0012).
     """
 
     @_abc_1.abstractmethod
@@ -87,10 +95,12 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_service_pb2.ReadShardRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_backup_service_pb2.ReadShardResponse], _abc.AsyncIterator[_backup_service_pb2.ReadShardResponse]]:
-        """The shard as it is at one applied index, with everything acknowledged before the call, while
-        writes go on. At a limited rate; one at a time a node. Errors: RESOURCE_EXHAUSTED: another one
-        runs. NOT_FOUND: no replica here. UNAVAILABLE: no quorum. DATA_LOSS: what is stored cannot be
-        read.
+        """Streams a snapshot of the shard at one applied index while writes continue. The snapshot
+        includes every write that was acknowledged before the call. The rate is limited, and a node
+        serves one such call at a time.
+
+        Errors: RESOURCE_EXHAUSTED if another call is running, NOT_FOUND if the node has no replica of
+        the shard, UNAVAILABLE if there is no quorum, DATA_LOSS if the stored data cannot be read.
         """
 
     @_abc_1.abstractmethod
@@ -99,8 +109,8 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_service_pb2.ReadLogRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_backup_service_pb2.ReadLogResponse], _abc.AsyncIterator[_backup_service_pb2.ReadLogResponse]]:
-        """Committed entries behind an index, up to the last one that was acknowledged before the call.
-        Errors as of ReadShard.
+        """Streams the committed log entries after a given index, up to the last entry that was
+        acknowledged before the call. Errors: the same as for ReadShard.
         """
 
     @_abc_1.abstractmethod
@@ -109,8 +119,8 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_service_pb2.ReadContentsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_backup_service_pb2.ReadContentsResponse], _abc.AsyncIterator[_backup_service_pb2.ReadContentsResponse]]:
-        """What an account has now: which message is which, by the bytes, without reading them. In order of
-        their numbers. Errors as of ReadShard, and ACCOUNT_NOT_FOUND.
+        """Streams the content hash of every message that an account has now, in order of message number,
+        without reading the bodies. Errors: the same as for ReadShard, and ACCOUNT_NOT_FOUND.
         """
 
     @_abc_1.abstractmethod
@@ -119,6 +129,8 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_service_pb2.CreateRestoredRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backup_service_pb2.CreateRestoredResponse, _abc.Awaitable[_backup_service_pb2.CreateRestoredResponse]]:
-        """Creates an account that lived in another cluster: above its last state there. On the leader."""
+        """Creates an account that is being restored from another cluster. Its state is ordered after its
+        last state in that cluster. Must be sent to the shard's leader.
+        """
 
 def add_BackupServiceServicer_to_server(servicer: BackupServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -55,24 +55,26 @@ class ControlServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Report(self, request, context):
-        """How the node and its replicas do.
+        """Returns the status of the node and of its replicas.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeMembers(self, request, context):
-        """Changes who is in a group that this node leads; answers when that is committed. Errors:
-        NOT_LEADER, NO_LEADER; JOB_CONFLICT when it may not be changed so now, also when
-        expected_version is not in force; COMMIT_UNKNOWN.
+        """Changes the membership of a Raft group that this node leads, and responds when the change is
+        committed.
+
+        Errors: NOT_LEADER, NO_LEADER, COMMIT_UNKNOWN; JOB_CONFLICT if the change is not allowed now or
+        `expected_version` is not the current configuration version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HandOver(self, request, context):
-        """Hands over the leadership of a group; no request is lost. Errors: REPLICA_LAGGING when it did
-        not happen in time, NOT_LEADER.
+        """Transfers the leadership of a Raft group without losing any request. Errors: NOT_LEADER;
+        REPLICA_LAGGING if the transfer did not complete in time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -60,30 +60,30 @@ class InspectServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Hot(self, request, context):
-        """What the calls that this node served lately were about. Accounts are told as log lines tell
-        them: by a keyed hash.
+        """Returns the accounts, shards and methods with the most recent calls on this node. Accounts are
+        identified by a keyed hash, as they are in the logs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HotNamed(self, request, context):
-        """The same with the accounts' own names.
+        """Returns the same statistics as Hot, but with the real account IDs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Ping(self, request, context):
-        """Answers at once.
+        """Responds immediately, so that the caller can measure the round-trip time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Measure(self, request, context):
-        """Times small synced writes to this node's disk and calls to its peers. One at a time; errors:
-        OVERLOADED: another one runs.
+        """Measures the latency of small synchronous writes to this node's disk and of calls to its peers.
+        Errors: OVERLOADED if another measurement is running.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -20,7 +20,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class GetPositionRequest(_message.Message):
-    """Checked like the Hello of a peer stream."""
+    """The cluster and node IDs are checked in the same way as in Hello."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -61,11 +61,13 @@ class GetPositionResponse(_message.Message):
     replica: _builtins.int
     applied_index: _builtins.int
     last_index: _builtins.int
-    """Where its log ends, committed or not."""
+    """The index of the last log entry, whether or not it is committed."""
     configuration_version: _builtins.int
-    """The newest configuration in that log."""
+    """The latest configuration in the replica's log."""
     amnesic: _builtins.bool
-    """It may have forgotten what it once acknowledged (RecallRequest)."""
+    """True if the replica is rejoining and may have lost entries that it acknowledged; see
+    RecallRequest.
+    """
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
@@ -88,7 +90,7 @@ Global___GetPositionResponse: _TypeAlias = GetPositionResponse  # noqa: Y015
 
 @_typing.final
 class GetDigestsRequest(_message.Message):
-    """Checked like the Hello of a peer stream."""
+    """The cluster and node IDs are checked in the same way as in Hello."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -119,7 +121,7 @@ Global___GetDigestsRequest: _TypeAlias = GetDigestsRequest  # noqa: Y015
 
 @_typing.final
 class GetDigestsResponse(_message.Message):
-    """In any order; without groups that have no replica here."""
+    """The digests in no particular order. Groups without a replica on the node are omitted."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -150,7 +152,7 @@ class ReplicaDigests(_message.Message):
     group: _builtins.int
     replica: _builtins.int
     diverged: _builtins.bool
-    """It was found to differ from a majority, and has set itself aside."""
+    """True if the replica's state diverged from the majority and the replica is quarantined."""
     @_builtins.property
     def digests(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateDigest]: ...
     def __init__(
@@ -177,7 +179,7 @@ class StateDigest(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     digest: _builtins.bytes
-    """As in ShardRecord."""
+    """The state digest at that index; see ShardRecord."""
     def __init__(
         self,
         *,

@@ -28,7 +28,7 @@ if _version_not_supported:
 
 
 class PeerServiceStub:
-    """Node to node. Only members of the same cluster may call it.
+    """The RPCs between storage nodes. Only nodes of the same cluster may call them.
     """
 
     def __init__(self, channel):
@@ -60,34 +60,34 @@ class PeerServiceStub:
 
 
 class PeerServiceServicer:
-    """Node to node. Only members of the same cluster may call it.
+    """The RPCs between storage nodes. Only nodes of the same cluster may call them.
     """
 
     def Exchange(self, request_iterator, context):
-        """A stream of Raft frames from one node to another; see Hello for who may open it.
+        """Streams Raft frames from one node to another. See Hello for the checks on the sender.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InstallSnapshot(self, request_iterator, context):
-        """One snapshot from one node to another, acknowledged pack by pack; see InstallSnapshotRequest.
-        On a connection of its own, so that votes and heartbeats never wait behind it.
+        """Transfers one snapshot, and acknowledges each pack; see InstallSnapshotRequest. It uses a
+        separate connection, so that votes and heartbeats never wait behind a snapshot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetDigests(self, request, context):
-        """Tells the digests of some replicas of the called node, so that the caller can compare its own.
+        """Returns the state digests of replicas on the called node, for comparison with the caller's own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetPosition(self, request, context):
-        """Tells how far a replica of the called node is, for a QUORUM read at another. NOT_FOUND: no
-        replica of the group runs here.
+        """Returns the log position of a replica on the called node, for a QUORUM read on another node.
+        Errors: NOT_FOUND if no replica of the group is running on the node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -125,7 +125,7 @@ def add_PeerServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PeerService:
-    """Node to node. Only members of the same cluster may call it.
+    """The RPCs between storage nodes. Only nodes of the same cluster may call them.
     """
 
     @staticmethod

@@ -29,45 +29,45 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class PeerServiceStub:
-    """Node to node. Only members of the same cluster may call it."""
+    """The RPCs between storage nodes. Only nodes of the same cluster may call them."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> PeerServiceAsyncStub: ...
     Exchange: _grpc.StreamUnaryMultiCallable[_raft_pb2.ExchangeRequest, _raft_pb2.ExchangeResponse]
-    """A stream of Raft frames from one node to another; see Hello for who may open it."""
+    """Streams Raft frames from one node to another. See Hello for the checks on the sender."""
     InstallSnapshot: _grpc.StreamStreamMultiCallable[_snapshot_pb2.InstallSnapshotRequest, _snapshot_pb2.InstallSnapshotResponse]
-    """One snapshot from one node to another, acknowledged pack by pack; see InstallSnapshotRequest.
-    On a connection of its own, so that votes and heartbeats never wait behind it.
+    """Transfers one snapshot, and acknowledges each pack; see InstallSnapshotRequest. It uses a
+    separate connection, so that votes and heartbeats never wait behind a snapshot.
     """
     GetDigests: _grpc.UnaryUnaryMultiCallable[_peer_service_pb2.GetDigestsRequest, _peer_service_pb2.GetDigestsResponse]
-    """Tells the digests of some replicas of the called node, so that the caller can compare its own."""
+    """Returns the state digests of replicas on the called node, for comparison with the caller's own."""
     GetPosition: _grpc.UnaryUnaryMultiCallable[_peer_service_pb2.GetPositionRequest, _peer_service_pb2.GetPositionResponse]
-    """Tells how far a replica of the called node is, for a QUORUM read at another. NOT_FOUND: no
-    replica of the group runs here.
+    """Returns the log position of a replica on the called node, for a QUORUM read on another node.
+    Errors: NOT_FOUND if no replica of the group is running on the node.
     """
 
 @_typing.type_check_only
 class PeerServiceAsyncStub(PeerServiceStub):
-    """Node to node. Only members of the same cluster may call it."""
+    """The RPCs between storage nodes. Only nodes of the same cluster may call them."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Exchange: _aio.StreamUnaryMultiCallable[_raft_pb2.ExchangeRequest, _raft_pb2.ExchangeResponse]  # type: ignore[assignment]
-    """A stream of Raft frames from one node to another; see Hello for who may open it."""
+    """Streams Raft frames from one node to another. See Hello for the checks on the sender."""
     InstallSnapshot: _aio.StreamStreamMultiCallable[_snapshot_pb2.InstallSnapshotRequest, _snapshot_pb2.InstallSnapshotResponse]  # type: ignore[assignment]
-    """One snapshot from one node to another, acknowledged pack by pack; see InstallSnapshotRequest.
-    On a connection of its own, so that votes and heartbeats never wait behind it.
+    """Transfers one snapshot, and acknowledges each pack; see InstallSnapshotRequest. It uses a
+    separate connection, so that votes and heartbeats never wait behind a snapshot.
     """
     GetDigests: _aio.UnaryUnaryMultiCallable[_peer_service_pb2.GetDigestsRequest, _peer_service_pb2.GetDigestsResponse]  # type: ignore[assignment]
-    """Tells the digests of some replicas of the called node, so that the caller can compare its own."""
+    """Returns the state digests of replicas on the called node, for comparison with the caller's own."""
     GetPosition: _aio.UnaryUnaryMultiCallable[_peer_service_pb2.GetPositionRequest, _peer_service_pb2.GetPositionResponse]  # type: ignore[assignment]
-    """Tells how far a replica of the called node is, for a QUORUM read at another. NOT_FOUND: no
-    replica of the group runs here.
+    """Returns the log position of a replica on the called node, for a QUORUM read on another node.
+    Errors: NOT_FOUND if no replica of the group is running on the node.
     """
 
 class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Node to node. Only members of the same cluster may call it."""
+    """The RPCs between storage nodes. Only nodes of the same cluster may call them."""
 
     @_abc_1.abstractmethod
     def Exchange(
@@ -75,7 +75,7 @@ class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_raft_pb2.ExchangeRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_raft_pb2.ExchangeResponse, _abc.Awaitable[_raft_pb2.ExchangeResponse]]:
-        """A stream of Raft frames from one node to another; see Hello for who may open it."""
+        """Streams Raft frames from one node to another. See Hello for the checks on the sender."""
 
     @_abc_1.abstractmethod
     def InstallSnapshot(
@@ -83,8 +83,8 @@ class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_snapshot_pb2.InstallSnapshotRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_snapshot_pb2.InstallSnapshotResponse], _abc.AsyncIterator[_snapshot_pb2.InstallSnapshotResponse]]:
-        """One snapshot from one node to another, acknowledged pack by pack; see InstallSnapshotRequest.
-        On a connection of its own, so that votes and heartbeats never wait behind it.
+        """Transfers one snapshot, and acknowledges each pack; see InstallSnapshotRequest. It uses a
+        separate connection, so that votes and heartbeats never wait behind a snapshot.
         """
 
     @_abc_1.abstractmethod
@@ -93,7 +93,7 @@ class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _peer_service_pb2.GetDigestsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_service_pb2.GetDigestsResponse, _abc.Awaitable[_peer_service_pb2.GetDigestsResponse]]:
-        """Tells the digests of some replicas of the called node, so that the caller can compare its own."""
+        """Returns the state digests of replicas on the called node, for comparison with the caller's own."""
 
     @_abc_1.abstractmethod
     def GetPosition(
@@ -101,8 +101,8 @@ class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _peer_service_pb2.GetPositionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_service_pb2.GetPositionResponse, _abc.Awaitable[_peer_service_pb2.GetPositionResponse]]:
-        """Tells how far a replica of the called node is, for a QUORUM read at another. NOT_FOUND: no
-        replica of the group runs here.
+        """Returns the log position of a replica on the called node, for a QUORUM read on another node.
+        Errors: NOT_FOUND if no replica of the group is running on the node.
         """
 
 def add_PeerServiceServicer_to_server(servicer: PeerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

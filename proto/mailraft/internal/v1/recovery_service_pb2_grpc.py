@@ -55,28 +55,31 @@ class RecoveryServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Survey(self, request, context):
-        """What every replica here still has, whether it hears a leader, and what other copies of shards
-        are kept here. Changes nothing.
+        """Reports the state of every replica on the node, whether each has a leader, and which other
+        copies of shards the node keeps. Changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Force(self, request, context):
-        """Makes a replica the only voter of its group, under an id and a configuration version that
-        nobody knew before: what the other voters ever say again is for a replica that is no more.
-        Everything in its log counts as committed from then on; what only the others had is lost. On
-        disk when it answers. Again with the same replica: the same answer. Errors: SHARD_NOT_FOUND,
-        REPLICA_NOT_FOUND; JOB_CONFLICT where a leader is known or the log is not as surveyed.
-        What the replica had before stays in the node's folder where a copy takes its place. DATA_LOSS
-        where the copy cannot be read: nothing has changed then.
+        """Makes a replica the only voter of its group. The replica receives a new ID and a new
+        configuration version, so that later messages from the former voters are ignored. Its entire
+        log counts as committed, and entries that only other replicas had are lost. The change is
+        durable when the RPC responds, and a repeated call for the same replica returns the same
+        response. If a copy replaces the replica, the replica's previous data remains in the node's
+        data directory.
+
+        Errors: SHARD_NOT_FOUND, REPLICA_NOT_FOUND; JOB_CONFLICT if a leader is known or the log has
+        changed since the survey; DATA_LOSS if the copy cannot be read, in which case nothing has
+        changed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DropCopies(self, request, context):
-        """Removes copies that are kept since a shard was forced. Again: nothing.
+        """Removes copies that were kept when a quorum was forced. Repeating the call has no effect.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
