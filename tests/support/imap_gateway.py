@@ -1,4 +1,4 @@
-"""IMAP before a real node, all in this process."""
+"""Test helpers that run an IMAP gateway and a real node in the test's own process."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PASSWORD = "secret"  # noqa: S105  # of everybody here
 
 
 class OnePassword:
-    """Implements Logins: every account, with the same password."""
+    """A fake of Logins that accepts the same password for every existing account."""
 
     def __init__(self, mail: AsyncClient) -> None:
         self._mail = mail
@@ -40,7 +40,7 @@ class OnePassword:
 
 @asynccontextmanager
 async def one_node(folder: Path) -> AsyncIterator[str]:
-    """Its address."""
+    """Run a single-node cluster with its data in the given directory, and yield its address."""
     only = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
     found = mapfile.make([only], 1)
     options = NodeOptions(
@@ -61,7 +61,7 @@ async def one_node(folder: Path) -> AsyncIterator[str]:
 async def gateway(
     address: str, settings: ImapSettings | None = None, *, real_logins: bool = False
 ) -> AsyncIterator[int]:
-    """A gateway with a client of its own; the port it listens on."""
+    """Run an IMAP gateway with its own client of the node at `address`, and yield its port."""
     async with AsyncClient(address, insecure=True) as mail:
         logins = Logins(mail, Addresses(mail)) if real_logins else OnePassword(mail)
         server = ImapServer(mail, logins, settings or ImapSettings(plain_login=True))

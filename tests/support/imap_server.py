@@ -1,4 +1,4 @@
-"""A scripted IMAP server on loopback: as much of RFC 3501 as an import asks for."""
+"""A scripted IMAP server on loopback, with the subset of RFC 3501 that an import uses."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ PASSWORD = "secret, ü"  # noqa: S105
 
 @dataclass
 class Mail:
-    """A message in a folder."""
+    """A message in a mailbox of the scripted IMAP server."""
 
     raw: bytes
     flags: str = ""
     date: str = "02-Mar-2010 10:11:12 +0000"
-    more: str = ""  # items that an extension has
+    more: str = ""  # These are additional FETCH items, such as those of an extension.
 
 
 @dataclass
 class Box:
-    """A folder."""
+    """A mailbox of the scripted IMAP server, with its messages by UID."""
 
     mails: dict[int, Mail] = field(default_factory=dict)
     uid_validity: int = 7
@@ -38,24 +38,29 @@ class Box:
 
 @dataclass
 class ImapServer:
-    """boxes: by name, as the server writes it. Refused are UIDs whose bodies it does not give."""
+    """A scripted IMAP server that serves fixed mailboxes and can inject faults.
+
+    `mailboxes` is keyed by the name as the server sends it. A FETCH of the body fails for the UIDs
+    in `refused`.
+    """
 
     boxes: dict[str, Box]
     capabilities: str = "IMAP4rev1 AUTH=PLAIN"
     namespaces: str = '(("" "/")) NIL NIL'
     separator: str = "/"
     refused: set[int] = field(default_factory=set)
-    breaks_after: int = 0  # so many commands each connection is cut, if not 0
-    context: ssl.SSLContext | None = None  # for TLS from the start, or for STARTTLS
-    raw_list: bytes = b""  # replaces the LIST responses
-    unsolicited: str = ""  # a response that follows those of every FETCH
-    failures: dict[str, list[str]] = field(default_factory=dict)  # by verb; each is sent once
+    breaks_after: int = 0  # If this is not 0, each connection is closed after this many commands.
+    context: ssl.SSLContext | None = None  # This context is used for implicit TLS or for STARTTLS.
+    raw_list: bytes = b""  # If set, these bytes replace the LIST responses.
+    unsolicited: str = ""  # If set, this response follows the responses of every FETCH.
+    # These are tagged failure responses by command name. Each is sent once.
+    failures: dict[str, list[str]] = field(default_factory=dict)
     port: int = 0
     commands: list[str] = field(default_factory=list)
 
     @contextmanager
     def running(self, *, tls: bool = False) -> Iterator[ImapServer]:
-        """Until the block ends."""
+        """Accept connections in a thread until the block ends."""
         with socket.create_server(("127.0.0.1", 0)) as listening:
             self.port = listening.getsockname()[1]
             thread = threading.Thread(target=self._serve, args=(listening, tls))

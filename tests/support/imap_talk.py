@@ -1,4 +1,4 @@
-"""A client of IMAP that sends what a test writes, and returns what came, line by line."""
+"""A minimal IMAP client for tests, which sends raw commands and returns response lines."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ _LITERAL = re.compile(rb"\{(\d+)\}\r\n\Z")
 
 
 class Talk:
-    """One connection."""
+    """One connection of the IMAP test client. Calling the object runs a command."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
         self._tags = 0
 
     async def line(self) -> str:
-        """One answer, its literals in it. "" where the connection ended."""
+        """Read one response, including its literals. Return "" if the connection has ended."""
         async with asyncio.timeout(WITHIN_S):
             found = await self.reader.readline()
             while literal := _LITERAL.search(found):
@@ -30,11 +30,14 @@ class Talk:
         return found.decode("utf-8", "replace").removesuffix("\r\n")
 
     def send(self, text: str | bytes) -> None:
-        """As it is."""
+        """Send text or bytes to the server unchanged, without adding a tag or a line ending."""
         self.writer.write(text if isinstance(text, bytes) else text.encode())
 
     async def until(self, tag: str) -> list[str]:
-        """All answers up to the one with the tag, which is told without it."""
+        """Read responses up to the one with the given tag, which is returned without its tag.
+
+        Reading also stops at BYE and at the end of the connection.
+        """
         found = []
         while True:
             line = await self.line()
@@ -45,7 +48,10 @@ class Talk:
             found.append(line)
 
     async def __call__(self, command: str, *literals: bytes) -> list[str]:
-        """A command; {} stands for the next literal. What came back, the last without its tag."""
+        """Run a command and return its responses, the last one without its tag.
+
+        Each {} in the command is replaced with the next of the literals.
+        """
         self._tags += 1
         tag = f"t{self._tags}"
         first, *others = command.split("{}")
@@ -56,20 +62,20 @@ class Talk:
         return await self.until(tag)
 
     async def ok(self, command: str, *literals: bytes) -> list[str]:
-        """The answers without the last, which has to be OK."""
+        """Run a command, assert that it succeeds, and return its untagged responses."""
         *found, last = await self(command, *literals)
         assert last.startswith("OK"), (command, found, last)
         return found
 
     async def append(self, mailbox: str, *messages: bytes, flags: str = "") -> None:
-        """Messages, one after the other."""
+        """Append each message to a mailbox with a separate APPEND command."""
         for each in messages:
             await self.ok(f"APPEND {mailbox} ({flags}) {{}}", each)
 
 
 @asynccontextmanager
 async def connected(port: int, name: str = "alice") -> AsyncIterator[Talk]:
-    """Logged in, unless the name is empty."""
+    """Connect to an IMAP gateway and yield the client, logged in unless `name` is empty."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     talk = Talk(reader, writer)
     try:

@@ -1,4 +1,4 @@
-"""Clusters for gateways: three nodes for mail that comes in, one for IMAP."""
+"""Fixtures for gateway tests: a three-node cluster for delivery, and one node for IMAP."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from three_nodes import all_up
 
 @pytest.fixture
 async def mail(tmp_path: Path) -> AsyncIterator[AsyncClient]:
-    """Of a cluster where alice and bob have accounts."""
+    """Yield a client of a three-node cluster in which alice and bob have accounts."""
     async with all_up(tmp_path) as nodes, nodes.client() as client:
         for account in ("alice", "bob"):
             await client.create_account(account)
@@ -24,7 +24,7 @@ async def mail(tmp_path: Path) -> AsyncIterator[AsyncClient]:
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[str]:
-    """Its address; alice has an account."""
+    """Yield the address of a single-node cluster in which alice has an account."""
     async with imap_gateway.one_node(tmp_path) as address:
         async with AsyncClient(address, insecure=True) as client:
             await client.create_account("alice")
@@ -33,13 +33,13 @@ async def node(tmp_path: Path) -> AsyncIterator[str]:
 
 @pytest.fixture
 async def port(node: str) -> AsyncIterator[int]:
-    """Of a gateway that speaks IMAP."""
+    """Yield the port of an IMAP gateway for the single-node cluster."""
     async with imap_gateway.gateway(node) as found:
         yield found
 
 
 @pytest.fixture
 async def talk(port: int) -> AsyncIterator[Talk]:
-    """Alice is logged in."""
+    """Yield an IMAP test client that is logged in as alice."""
     async with connected(port) as found:
         yield found

@@ -26,7 +26,7 @@ async def stored(node: str) -> list[bytes]:
 
 
 async def test_flags_and_date(talk: Talk) -> None:
-    """They are stored with the message, and the first second of 1970 is a date like any other."""
+    """APPEND stores the flags and the date, including the date at Unix time 0."""
     response = await talk('APPEND INBOX (\\Seen \\Deleted) " 1-Jan-1970 00:00:00 +0000" {}', TEXT)
     assert response[-1].startswith("OK [APPENDUID ")
     await talk.ok("SELECT INBOX")
@@ -50,7 +50,7 @@ async def test_every_kind_of_literal(node: str, talk: Talk) -> None:
 
 
 async def test_multiappend_is_atomic(node: str, talk: Talk) -> None:
-    """If one message is refused, none is stored (RFC 3502)."""
+    """If one message of a MULTIAPPEND is rejected, none is stored (RFC 3502)."""
     for rest, literal, code in (
         ("{}", b"", "CANNOT"),
         ("(\\Unknown) {}", TEXT, "CANNOT"),
@@ -62,7 +62,7 @@ async def test_multiappend_is_atomic(node: str, talk: Talk) -> None:
 
 
 async def test_multiappend_of_mixed_sizes(node: str, talk: Talk) -> None:
-    """The order is kept, and small messages do not use up the account's 100 uploads."""
+    """MULTIAPPEND keeps the order, and small messages do not use up the limit of 100 uploads."""
     messages = [TEXT + b"%d" % number for number in range(120)]
     messages[3:3] = [TEXT + letter * 900_000 for letter in (b"a", b"b", b"c", b"d", b"ee")]
     assert " 1:125] " in (await talk("APPEND INBOX" + " {}" * 125, *messages))[-1]
@@ -70,7 +70,7 @@ async def test_multiappend_of_mixed_sizes(node: str, talk: Talk) -> None:
 
 
 async def test_a_large_message_is_not_held_in_memory(talk: Talk) -> None:
-    """The peak includes the client and the node, which run in this process."""
+    """APPEND streams a large message, so peak memory stays low although the node is in-process."""
     line = b"0123456789" * 10_000 + b"\r\n"
     tracemalloc.start()
     try:
@@ -86,7 +86,7 @@ async def test_a_large_message_is_not_held_in_memory(talk: Talk) -> None:
 
 
 async def test_a_slow_upload_runs_while_it_makes_progress(node: str) -> None:
-    """The idle timeout applies to each pause, not to the whole command."""
+    """The idle timeout applies to each pause in an APPEND, not to the entire command."""
     settings = ImapSettings(plain_login=True, idle_timeout_s=1.5)
     async with imap_gateway.gateway(node, settings) as port, connected(port) as talk:
         talk.send("a APPEND INBOX {20+}\r\n")
@@ -99,7 +99,7 @@ async def test_a_slow_upload_runs_while_it_makes_progress(node: str) -> None:
 
 
 async def test_a_command_over_a_limit_keeps_its_connection(node: str) -> None:
-    """The data of its literals is discarded, and never executed."""
+    """The literals of an oversized command are discarded and never executed as commands."""
     settings = ImapSettings(plain_login=True, message_max_bytes=1_000)
     commands = b"x LOGOUT\r\n" * 30_000
     async with imap_gateway.gateway(node, settings) as port, connected(port) as talk:
@@ -121,7 +121,7 @@ async def test_a_command_over_a_limit_keeps_its_connection(node: str) -> None:
 
 
 async def test_catenate(node: str, talk: Talk) -> None:
-    """URLs name sections and ranges, also relative to the selected mailbox, and set no flag."""
+    """CATENATE URLs may refer to sections and ranges, may be relative, and set no flag."""
     large = TEXT + b"0123456789\r\n" * 100_000
     await talk.append("INBOX", TEXT, large)
     await talk.ok("SELECT INBOX")
@@ -147,14 +147,14 @@ async def test_catenate(node: str, talk: Talk) -> None:
 async def test_a_stray_nul_changes_nothing(
     node: str, talk: Talk, prefix: str, encoding: bytes
 ) -> None:
-    """A plain literal is never encoded, and a part is never encoded twice."""
+    """APPEND never encodes a plain literal that has a NUL, and never encodes a part twice."""
     message = b"Content-Transfer-Encoding: %b\r\n\r\nQUJD\r\n\0\r\n" % encoding
     await talk.ok(f"APPEND INBOX {prefix}{{}}", message)
     assert await stored(node) == [message]
 
 
 async def test_binary_parts_are_encoded_without_loss(node: str, talk: Talk) -> None:
-    """They are found at any depth, and everything around them is kept (RFC 3516)."""
+    """APPEND encodes binary parts at any depth and leaves the rest unchanged (RFC 3516)."""
     binary = b"Content-Transfer-Encoding: binary\r\n\r\n"
     bodies = [random.Random(1).randbytes(300_000), b"bare\nline feed\r", b"plain\r\n"]
     start = b'Content-Type: multipart/mixed;\r\n boundary="b"\r\n\r\n--b\r\n\r\ntext\r\n--b\r\n'

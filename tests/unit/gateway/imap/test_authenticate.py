@@ -41,7 +41,7 @@ ALICE, SECRET, PLAIN = encode("alice"), encode(PASSWORD), encode(f"\0alice\0{PAS
 async def test_exchange(
     port: int, arguments: str, exchange: list[tuple[str, str]], result: str
 ) -> None:
-    """The connection stays usable, and it is authenticated only after OK."""
+    """After a SASL exchange the connection stays usable, and is authenticated only after OK."""
     async with connected(port, "") as talk:
         talk.send(f"a AUTHENTICATE {arguments}\r\n")
         for challenge, response in exchange:
@@ -52,12 +52,12 @@ async def test_exchange(
 
 
 async def test_no_challenge_without_tls(node: str) -> None:
-    """The client is not invited to send its password in plaintext."""
+    """Without TLS, AUTHENTICATE sends no challenge that would invite a plaintext password."""
     async with gateway(node, ImapSettings()) as port, connected(port, "") as talk:
         for mechanism in ("PLAIN", "LOGIN"):
             assert (await talk(f"AUTHENTICATE {mechanism}"))[0].startswith("NO [PRIVACYREQUIRED]")
 
 
 async def test_no_challenge_after_login(talk: Talk) -> None:
-    """The command is invalid in the authenticated state."""
+    """AUTHENTICATE is rejected without a challenge in the authenticated state."""
     assert await talk("AUTHENTICATE LOGIN") == ["BAD Already logged in"]

@@ -22,7 +22,7 @@ async def test_capabilities_follow_the_state(port: int) -> None:
 
 
 async def test_no_mechanism_is_offered_without_tls(node: str) -> None:
-    """LOGINDISABLED takes their place."""
+    """Without TLS, CAPABILITY lists LOGINDISABLED instead of authentication mechanisms."""
     async with gateway(node, ImapSettings()) as port, connected(port, "") as talk:
         [listed] = await talk.ok("CAPABILITY")
     assert "LOGINDISABLED" in listed.split()

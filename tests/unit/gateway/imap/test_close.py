@@ -8,7 +8,7 @@ MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
 async def test_close_expunges_silently_unless_the_mailbox_is_read_only(talk: Talk) -> None:
-    """No mailbox is selected afterwards."""
+    """CLOSE silently expunges a writable mailbox, and leaves no mailbox selected."""
     await talk.append("INBOX", MAIL, flags="\\Deleted")
     for command, left in (("EXAMINE", 1), ("SELECT", 0)):
         await talk.ok(f"{command} INBOX")
@@ -18,7 +18,7 @@ async def test_close_expunges_silently_unless_the_mailbox_is_read_only(talk: Tal
 
 
 async def test_a_deleted_mailbox_can_be_closed(port: int, talk: Talk) -> None:
-    """The connection stays open."""
+    """CLOSE succeeds and keeps the connection open if the selected mailbox was deleted."""
     await talk.ok("CREATE Work")
     await talk.ok("SELECT Work")
     async with connected(port) as other:

@@ -1,4 +1,4 @@
-"""IMAP as clients speak it, over a socket, before a real node."""
+"""End-to-end tests of typical IMAP command sequences, over a socket and with a real node."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ NESTED = (
 )
 
 
-async def test_nothing_but_a_login_before_the_login(port: int) -> None:
-    """A wrong password says so, and the connection ends after some."""
+async def test_commands_require_a_login(port: int) -> None:
+    """SELECT needs a login, and the fifth wrong password closes the connection."""
     async with connected(port, "") as talk:
         assert (await talk("SELECT INBOX"))[-1] == "BAD Command is not allowed before login"
         for _ in range(4):
@@ -29,8 +29,8 @@ async def test_nothing_but_a_login_before_the_login(port: int) -> None:
         assert (await talk("LOGIN alice x"))[-1].startswith("* BYE")
 
 
-async def test_plain_logins(port: int) -> None:
-    """With the answer at once (RFC 4959), or when it is asked for."""
+async def test_authenticate_plain_with_and_without_an_initial_response(port: int) -> None:
+    """AUTHENTICATE PLAIN works with an initial response (RFC 4959) and after a challenge."""
     answer = base64.b64encode(b"\0alice\0secret").decode()
     async with connected(port, "") as talk:
         assert (await talk(f"AUTHENTICATE PLAIN {answer}"))[-1].startswith("OK [CAPABILITY ")
@@ -42,14 +42,14 @@ async def test_plain_logins(port: int) -> None:
 
 
 async def test_no_password_without_tls(node: str) -> None:
-    """Unless the settings allow it."""
+    """With the default settings, a login without TLS is rejected."""
     async with imap_gateway.gateway(node, ImapSettings()) as port, connected(port, "") as talk:
         assert "LOGINDISABLED" in (await talk("CAPABILITY"))[0]
         assert (await talk("LOGIN alice secret"))[-1].startswith("NO [PRIVACYREQUIRED]")
 
 
-async def test_mailboxes(talk: Talk) -> None:
-    """Made with those above them, renamed with those below, listed by patterns."""
+async def test_mailboxes_are_created_renamed_listed_and_deleted(talk: Talk) -> None:
+    """CREATE adds superior mailboxes, RENAME moves inferior ones, and LIST matches patterns."""
     await talk.ok("CREATE Work/2026/Plans")
     await talk.ok("CREATE Sent (USE (\\Sent))")
     assert await talk.ok('LIST "" %') == [
@@ -67,8 +67,8 @@ async def test_mailboxes(talk: Talk) -> None:
     assert (await talk("DELETE inbox"))[-1].startswith("NO [CANNOT]")
 
 
-async def test_names_in_any_script(talk: Talk) -> None:
-    """Encoded until the client says that it reads UTF-8."""
+async def test_non_ascii_mailbox_names(talk: Talk) -> None:
+    """Mailbox names are in modified UTF-7 until the client enables UTF-8."""
     await talk.ok("CREATE Entw&APw-rfe")
     assert '"Entw&APw-rfe"' in (await talk.ok('LIST "" E*'))[0]
     await talk.ok("ENABLE UTF8=ACCEPT")
@@ -77,7 +77,7 @@ async def test_names_in_any_script(talk: Talk) -> None:
 
 
 async def test_subscriptions(talk: Talk) -> None:
-    """LSUB tells them, and what is above them only where the pattern ends there."""
+    """LSUB lists subscribed names, and their superiors only where the pattern stops at them."""
     await talk.ok("CREATE a/b")
     await talk.ok("SUBSCRIBE a/b")
     assert await talk.ok('LSUB "" a*') == ['* LSUB () "/" "a/b"']
@@ -91,8 +91,8 @@ async def test_subscriptions(talk: Talk) -> None:
     assert await talk.ok('LSUB "" a*') == []
 
 
-async def test_bytes_come_as_they_went(talk: Talk) -> None:
-    """The whole, parts, ranges and chosen fields."""
+async def test_fetch_returns_the_appended_bytes(talk: Talk) -> None:
+    """FETCH returns the exact bytes of a message, of parts, of ranges and of header fields."""
     await talk.append("INBOX", PLAIN, NESTED)
     await talk.ok("SELECT INBOX")
     [found] = await talk.ok("FETCH 1 BODY.PEEK[]")
@@ -114,7 +114,7 @@ async def test_bytes_come_as_they_went(talk: Talk) -> None:
 
 
 async def test_structure_and_envelope(talk: Talk) -> None:
-    """As RFC 9051 section 7.5.2 writes them."""
+    """ENVELOPE and BODY have the format of RFC 9051 section 7.5.2."""
     await talk.append("INBOX", PLAIN, NESTED)
     await talk.ok("SELECT INBOX")
     ann = '(("Ann" NIL "ann" "x.org"))'
@@ -132,8 +132,8 @@ async def test_structure_and_envelope(talk: Talk) -> None:
     )
 
 
-async def test_who_reads_a_body_has_seen_it(talk: Talk) -> None:
-    """Unless it peeks, or the mailbox is open for reading alone."""
+async def test_fetching_a_body_sets_seen(talk: Talk) -> None:
+    """Fetching a body sets the Seen flag, except with PEEK or in a read-only mailbox."""
     await talk.append("INBOX", PLAIN)
     await talk.ok("EXAMINE INBOX")
     await talk.ok("FETCH 1 BODY[]")
@@ -150,7 +150,7 @@ async def test_who_reads_a_body_has_seen_it(talk: Talk) -> None:
 
 
 async def test_two_clients_at_two_gateways(node: str) -> None:
-    """What one did, the other is told in its next command; numbers stay while they are in use."""
+    """A client sees another gateway's changes at its next command, but no EXPUNGE during FETCH."""
     async with (
         imap_gateway.gateway(node) as one,
         imap_gateway.gateway(node) as other,
@@ -171,7 +171,7 @@ async def test_two_clients_at_two_gateways(node: str) -> None:
 
 
 async def test_a_silent_change_does_not_hide_another(port: int) -> None:
-    """Who changes a flag silently is told what somebody else did to the same message."""
+    """A silent STORE still reports a flag that another session has set on the same message."""
     async with connected(port) as ann, connected(port) as ben:
         await ann.append("INBOX", PLAIN)
         await ann.ok("SELECT INBOX")
@@ -183,7 +183,7 @@ async def test_a_silent_change_does_not_hide_another(port: int) -> None:
 
 
 async def test_idle(port: int) -> None:
-    """News come by themselves."""
+    """A client in IDLE receives EXISTS for each new message without sending a command."""
     async with connected(port) as ann, connected(port) as ben:
         await ben.ok("SELECT INBOX")
         ben.send("i IDLE\r\n")
@@ -197,7 +197,7 @@ async def test_idle(port: int) -> None:
 
 
 async def test_searches(talk: Talk) -> None:
-    """By what the store knows, by numbers, and by both."""
+    """SEARCH and SORT accept keys that the store evaluates, sequence sets, and combinations."""
     old = b"Date: Thu, 15 Feb 2007 23:30:00 -0800\r\nSubject: old\r\n\r\nx\r\n"
     await talk.append("INBOX", PLAIN, NESTED, old)
     await talk.ok("SELECT INBOX")
@@ -223,7 +223,7 @@ async def test_searches(talk: Talk) -> None:
 
 
 async def test_copies_and_moves(talk: Talk) -> None:
-    """Both tell the new UIDs (RFC 4315, RFC 6851)."""
+    """COPY and MOVE report the new UIDs with COPYUID (RFC 4315, RFC 6851)."""
     await talk.append("INBOX", PLAIN, NESTED, flags="\\Flagged")
     await talk.ok("SELECT INBOX")
     assert (await talk("COPY 1:2 Old"))[-1].startswith("NO [TRYCREATE]")
@@ -236,7 +236,7 @@ async def test_copies_and_moves(talk: Talk) -> None:
 
 
 async def test_changes_since_a_modseq(port: int) -> None:
-    """A client that comes back is told what it missed (RFC 7162)."""
+    """A client that resynchronizes receives the expunges and flag changes it missed (RFC 7162)."""
     async with connected(port) as ann, connected(port) as ben:
         await ann.append("INBOX", PLAIN, PLAIN, PLAIN)
         selected = await ann.ok("SELECT INBOX")
@@ -255,14 +255,14 @@ async def test_changes_since_a_modseq(port: int) -> None:
         assert found == "* VANISHED (EARLIER) 1"
 
 
-async def test_a_large_literal_costs_nothing(talk: Talk) -> None:
-    """It is refused before it is sent, and the connection goes on."""
+async def test_an_oversized_literal_is_rejected_before_it_is_sent(talk: Talk) -> None:
+    """An oversized synchronizing literal gets TOOBIG, and the connection stays usable."""
     assert "TOOBIG" in (await talk("APPEND INBOX {10000000000}"))[-1]
     await talk.ok("NOOP")
 
 
 async def test_a_large_message(talk: Talk) -> None:
-    """It goes in pieces, both ways."""
+    """A message of several megabytes is appended and fetched in chunks without any change."""
     large = b"Subject: large\r\n\r\n" + b"0123456789abcdef\r\n" * 200_000
     await talk.append("INBOX", large)
     await talk.ok("SELECT INBOX")
@@ -271,7 +271,7 @@ async def test_a_large_message(talk: Talk) -> None:
 
 
 async def test_a_mailbox_that_is_deleted_ends_the_connection(node: str, port: int) -> None:
-    """Nothing else could be said of its numbers."""
+    """The server sends BYE if another client deletes the selected mailbox."""
     async with connected(port) as talk, AsyncClient(node, insecure=True) as mail:
         made = await mail.create_mailbox("alice", "Gone")
         await talk.ok("SELECT Gone")
@@ -281,7 +281,7 @@ async def test_a_mailbox_that_is_deleted_ends_the_connection(node: str, port: in
 
 
 async def test_a_draft_is_replaced(talk: Talk) -> None:
-    """By one command (RFC 8508), also by one made of others' parts (RFC 4469)."""
+    """REPLACE swaps a draft (RFC 8508), and CATENATE builds a message from parts (RFC 4469)."""
     await talk.append("INBOX", PLAIN, PLAIN)
     await talk.ok("SELECT INBOX")
     code, *news = await talk.ok("REPLACE 1 INBOX (\\Draft) {}", b"Subject: new\r\n\r\nx\r\n")
@@ -295,7 +295,7 @@ async def test_a_draft_is_replaced(talk: Talk) -> None:
 
 
 async def test_quota(node: str, talk: Talk) -> None:
-    """Of the account, in KiB (RFC 9208); what is above is refused."""
+    """GETQUOTAROOT reports usage in KiB (RFC 9208), and an APPEND over the quota is rejected."""
     async with AsyncClient(node, insecure=True) as mail:
         await mail.update_account("alice", max_bytes=2048, max_messages=2)
     await talk.append("INBOX", PLAIN)
@@ -305,7 +305,7 @@ async def test_quota(node: str, talk: Talk) -> None:
 
 
 async def test_decoded_parts_and_previews(talk: Talk) -> None:
-    """BINARY takes the encoding away (RFC 3516), PREVIEW is the start of the text (RFC 8970)."""
+    """BINARY decodes a part (RFC 3516), and PREVIEW returns the start of the text (RFC 8970)."""
     await talk.append("INBOX", PLAIN, NESTED)
     await talk.ok("SELECT INBOX")
     found = await talk.ok("FETCH 2 (BINARY.PEEK[3] BINARY.SIZE[3])")
@@ -313,8 +313,8 @@ async def test_decoded_parts_and_previews(talk: Talk) -> None:
     assert await talk.ok("FETCH 1 PREVIEW") == ['* 1 FETCH (PREVIEW "First line second")']
 
 
-async def test_binary_mail(talk: Talk) -> None:
-    """Bytes 0 may come in one part, which is kept in an encoding that every client reads."""
+async def test_binary_parts_are_stored_in_base64(talk: Talk) -> None:
+    """A part with NUL bytes that is appended as a literal8 is stored in base64."""
     binary = b"Content-Type: image/png\r\n\r\n\0\1\xff\r\n"
     await talk.ok("APPEND INBOX ~{}", binary)
     await talk.ok("SELECT INBOX")
@@ -326,7 +326,7 @@ async def test_binary_mail(talk: Talk) -> None:
 
 
 async def test_recent_messages(port: int) -> None:
-    r"""Who opens a mailbox first after they came has them with \\Recent, and nobody else."""
+    r"""New messages have \Recent only in the first session that selects their mailbox."""
     async with connected(port) as ann, connected(port) as ben:
         await ann.ok("CREATE Box")
         await ann.append("Box", PLAIN, PLAIN)
@@ -341,8 +341,8 @@ async def test_recent_messages(port: int) -> None:
         assert await ben.ok("SEARCH RECENT") == ["* SEARCH 3"]
 
 
-async def test_searches_at_the_edges(talk: Talk) -> None:
-    """Deeper than a filter of the store may be, and on the last day there is."""
+async def test_searches_with_deep_nesting_and_extreme_dates(talk: Talk) -> None:
+    """SEARCH handles keys nested deeper than a store filter allows, and the date 31-Dec-9999."""
     await talk.append("INBOX", PLAIN, NESTED)
     await talk.ok("SELECT INBOX")
     assert await talk.ok(f"SEARCH {'OR SUBJECT x ' * 40}SUBJECT two") == ["* SEARCH 2"]
@@ -351,8 +351,8 @@ async def test_searches_at_the_edges(talk: Talk) -> None:
     assert (await talk("SEARCH KEYWORD \\Recent"))[-1].startswith("BAD")
 
 
-async def test_usual_names_say_what_a_mailbox_is_for(talk: Talk) -> None:
-    """The first of its kind, so that all of a person's programs use the same."""
+async def test_a_common_name_implies_a_special_use(talk: Talk) -> None:
+    """Only the first mailbox with a common name gets the special use, so all clients use it."""
     await talk.ok("CREATE Sent")
     await talk.ok('CREATE "Sent Messages"')
     assert await talk.ok('LIST (SPECIAL-USE) "" *') == [
@@ -360,8 +360,8 @@ async def test_usual_names_say_what_a_mailbox_is_for(talk: Talk) -> None:
     ]
 
 
-async def test_numbers_beyond_the_grammar(talk: Talk) -> None:
-    """A date that UTC cannot write does not make its mailbox unreadable."""
+async def test_out_of_range_dates_and_uids(talk: Talk) -> None:
+    """A date outside the years 1 to 9999 in UTC is clamped, and a huge UID gets BADURL."""
     for when in ("01-Jan-0001 00:00:00 +0100", "31-Dec-9999 23:59:00 -0900"):
         await talk.ok(f'APPEND INBOX "{when}" {{}}', PLAIN)
     await talk.ok("SELECT INBOX")

@@ -11,7 +11,7 @@ from mailraft.gateway.imap.grammar.output import Output
 
 
 async def test_both_directions_are_compressed(talk: Talk) -> None:
-    """Each response is flushed, and a second COMPRESS is refused."""
+    """Commands and responses are compressed and flushed, and a second COMPRESS is rejected."""
     await talk.ok("COMPRESS DEFLATE")
     deflate, inflate = zlib.compressobj(wbits=-15), zlib.decompressobj(wbits=-15)
     for command, expected in (
@@ -28,7 +28,7 @@ async def test_both_directions_are_compressed(talk: Talk) -> None:
 
 
 async def test_a_refusal_leaves_the_connection_uncompressed(port: int, talk: Talk) -> None:
-    """The algorithm must be DEFLATE, and the client must be logged in."""
+    """COMPRESS with an unknown algorithm or before login gets BAD and starts no compression."""
     assert (await talk("COMPRESS GZIP"))[0].startswith("BAD")
     await talk.ok("NOOP")
     async with connected(port, "") as anonymous:
@@ -37,7 +37,7 @@ async def test_a_refusal_leaves_the_connection_uncompressed(port: int, talk: Tal
 
 
 async def test_pipelined_data_closes_the_connection(talk: Talk) -> None:
-    """The server cannot know whether such data is compressed."""
+    """Data pipelined after COMPRESS causes BYE, because it may or may not be compressed."""
     talk.send("a COMPRESS DEFLATE\r\nb NOOP\r\n")
     assert (await talk.line()).startswith("* BYE")
 

@@ -18,7 +18,7 @@ from node_at_level import node_at_level
 
 @pytest.mark.parametrize("level", [3, 4])
 async def test_deleting_an_account_ends_its_connections(tmp_path: Path, level: int) -> None:
-    """Idle connections on every gateway get BYE, and the next account of that name is served."""
+    """Deleting an account sends BYE on every gateway, and a new account of that name works."""
     async with (
         node_at_level(tmp_path, level) as node,
         AsyncClient(node, insecure=True) as mail,
@@ -41,7 +41,7 @@ async def test_deleting_an_account_ends_its_connections(tmp_path: Path, level: i
 async def test_a_connection_cannot_reach_the_next_account_of_its_name(
     node: str, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This holds even if the watch has not reported the deletion yet."""
+    """A connection cannot access a re-created account, even before it learns of the deletion."""
     monkeypatch.setattr(Connection, "account_deleted", lambda _: None)
     async with connected(port) as talk, AsyncClient(node, insecure=True) as mail:
         await mail.delete_account("alice", force=True)
@@ -53,7 +53,7 @@ async def test_a_connection_cannot_reach_the_next_account_of_its_name(
 async def test_a_login_over_a_limit_is_refused_until_a_connection_ends(
     node: str, setting: str
 ) -> None:
-    """The refused connection stays open."""
+    """A login over a connection limit is rejected without closing the connection."""
     async with (
         imap_gateway.gateway(node, ImapSettings(plain_login=True, **{setting: 1})) as port,
         connected(port) as first,
@@ -85,5 +85,5 @@ async def test_connections_without_a_login_are_limited_per_address(node: str) ->
     ],
 )
 def test_client_input_stays_text_in_an_error(text: str, code: str, expected: str) -> None:
-    """It cannot add a line, a response code or a literal."""
+    """Client input in an error text cannot add a line, a response code or a literal."""
     assert NoError(text, code).response_text() == expected

@@ -26,7 +26,7 @@ async def test_copyuid_names_the_copies(talk: Talk) -> None:
 
 
 async def test_a_full_account_can_copy_to_the_trash(node: str, talk: Talk) -> None:
-    """Other targets are over the quota."""
+    """An account that is over its quota can copy to the trash, but to no other mailbox."""
     await talk.append("INBOX", MAIL)
     await talk("CREATE Trash")
     async with AsyncClient(node, insecure=True) as mail:
@@ -39,7 +39,7 @@ async def test_a_full_account_can_copy_to_the_trash(node: str, talk: Talk) -> No
 async def test_a_copy_that_fails_halfway_leaves_no_copies(
     node: str, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first batch fits into the quota, and the second does not."""
+    """If the second batch of a COPY exceeds the quota, the first batch is removed again."""
     await talk.append("INBOX", MAIL, MAIL, MAIL, MAIL)
     await talk.ok("CREATE Work")
     async with AsyncClient(node, insecure=True) as mail:
@@ -53,7 +53,7 @@ async def test_a_copy_that_fails_halfway_leaves_no_copies(
 
 
 async def test_copying_an_expunged_message_fails(port: int, talk: Talk) -> None:
-    """An OK would claim that all messages were copied (RFC 2180 section 4.4)."""
+    """COPY of an expunged message fails, since OK would claim a complete copy (RFC 2180)."""
     await talk.append("INBOX", MAIL, MAIL, flags="\\Deleted")
     await talk.ok("CREATE Work")
     await talk.ok("SELECT INBOX")

@@ -9,7 +9,7 @@ INBOX = '* LIST (\\HasNoChildren) "/" "INBOX"'
 
 
 async def test_invalid_name_creates_nothing(talk: Talk) -> None:
-    """A refused name leaves no superior mailboxes behind."""
+    """CREATE with an invalid name leaves no superior mailboxes behind."""
     await talk.ok("ENABLE IMAP4rev2")
     for name, code in [
         ("a//b", "CANNOT"),
@@ -54,7 +54,7 @@ async def test_stored_names_stay_reachable(node: str, talk: Talk) -> None:
 
 
 async def test_special_use(talk: Talk) -> None:
-    """A common name gets its use if that is free, and a use cannot be requested twice."""
+    """A common name gets its special use if that is free, and a use cannot be assigned twice."""
     for name in ('"Sent Items"', "Sent", "INBOX/spam", "Work/Drafts", "Old (USE (\\Archive))"):
         await talk.ok(f"CREATE {name}")
     assert (await talk("CREATE a/b (USE (\\Sent))"))[-1].startswith("NO [USEATTR]")

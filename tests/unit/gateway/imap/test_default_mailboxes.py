@@ -33,7 +33,7 @@ async def test_created_only_once(client: AsyncClient) -> None:
 
 
 async def test_existing_mailboxes_are_used(client: AsyncClient) -> None:
-    """A mailbox with the use, or with a common name for it, prevents a second one."""
+    """A default mailbox is not created if a mailbox has its special use or a common name for it."""
     await client.create_mailbox("alice", "Sent Items")
     await client.create_mailbox("alice", "Unwanted", role=MailboxRole.JUNK)
     await create_default_mailboxes(client, "alice")

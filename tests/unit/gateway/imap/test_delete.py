@@ -3,8 +3,8 @@
 from imap_talk import Talk
 
 
-async def test_refusals(talk: Talk) -> None:
-    """INBOX, a mailbox with children and a missing mailbox each have their response code."""
+async def test_rejections_have_response_codes(talk: Talk) -> None:
+    """DELETE of INBOX, of a parent and of a missing mailbox each get their own response code."""
     await talk.ok("CREATE a/b")
     for name, code in [("inbox", "CANNOT"), ("a", "HASCHILDREN"), ("c", "NONEXISTENT")]:
         assert (await talk(f"DELETE {name}"))[-1].startswith(f"NO [{code}]")

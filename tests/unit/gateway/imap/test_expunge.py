@@ -8,7 +8,7 @@ MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
 async def test_only_deleted_messages_are_expunged(talk: Talk) -> None:
-    """UID EXPUNGE is restricted to its set, and the responses descend."""
+    """Only deleted messages in the UID set are expunged, with responses in descending order."""
     await talk.append("INBOX", *[MAIL] * 5)
     await talk.ok("SELECT INBOX")
     await talk.ok("STORE 1,2,4 +FLAGS (\\Deleted)")
@@ -18,7 +18,7 @@ async def test_only_deleted_messages_are_expunged(talk: Talk) -> None:
 
 
 async def test_qresync_replaces_expunge_by_vanished(talk: Talk) -> None:
-    """The tagged response carries HIGHESTMODSEQ (RFC 7162 section 3.2.7)."""
+    """With QRESYNC, EXPUNGE sends VANISHED and a tagged HIGHESTMODSEQ (RFC 7162 section 3.2.7)."""
     await talk.append("INBOX", MAIL, MAIL, flags="\\Deleted")
     await talk.ok("ENABLE QRESYNC")
     await talk.ok("EXAMINE INBOX")

@@ -30,13 +30,13 @@ SMALL = b"Subject: s\r\n\r\ntext\r\n"
 
 @pytest.fixture
 async def store(node: str) -> AsyncIterator[AsyncClient]:
-    """A client that stores messages exactly as a test writes them."""
+    """Yield a store client, which stores messages exactly as a test writes them."""
     async with AsyncClient(node, insecure=True) as client:
         yield client
 
 
 def part(encoding: str, body: bytes, content_type: str = "application/pdf") -> bytes:
-    """Return a message or a part with this body."""
+    """Build a message or a MIME part with the given transfer encoding and body."""
     header = f"Content-Type: {content_type}\r\nContent-Transfer-Encoding: {encoding}\r\n\r\n"
     return header.encode() + body
 
@@ -79,11 +79,11 @@ def count_reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 async def no_checkpoint() -> None:
-    """Stand in for a pacer."""
+    """Do nothing, as a replacement for the checkpoint of a pacer."""
 
 
 async def test_seen_is_reported_with_the_body(store: AsyncClient, talk: Talk) -> None:
-    """There is one response per message. PEEK next to the same item does not prevent the flag."""
+    """FETCH reports Seen in the response with the body, even if the item also appears with PEEK."""
     await load(store, talk, SMALL, SMALL)
     assert await talk.ok("FETCH 1 (BODY[TEXT] BODY.PEEK[TEXT])") == [
         "* 1 FETCH (FLAGS (\\Seen) BODY[TEXT] {6}\r\ntext\r\n)"
@@ -100,7 +100,7 @@ async def test_seen_is_reported_with_the_body(store: AsyncClient, talk: Talk) ->
 async def test_an_interrupted_fetch_leaves_unsent_messages_unseen(
     store: AsyncClient, port: int, talk: Talk, enable: str
 ) -> None:
-    """Neither the message that was cut off nor those after it get the flag."""
+    """An interrupted FETCH sets Seen neither on the truncated message nor on later ones."""
     await load(store, talk, SMALL + b"x" * (16 * MIB), SMALL, SMALL)
     async with connected(port) as phone:
         await phone.ok(enable)
@@ -124,7 +124,7 @@ async def test_a_refused_fetch_sets_no_flag(store: AsyncClient, talk: Talk) -> N
 async def test_seen_is_taken_back_if_it_cannot_be_stored(
     store: AsyncClient, talk: Talk, monkeypatch: pytest.MonkeyPatch, enable: str
 ) -> None:
-    """The last flags that the client receives are the stored ones."""
+    """If storing Seen fails, FETCH sends the stored flags again to correct the client."""
 
     async def fail(*_: Any, **__: Any) -> None:
         raise errors.OverloadedError("test")
@@ -140,7 +140,7 @@ async def test_seen_is_taken_back_if_it_cannot_be_stored(
 async def test_the_requested_response_comes_first(
     store: AsyncClient, port: int, talk: Talk
 ) -> None:
-    """Scripts take the first FETCH response as the one that they asked for."""
+    """The requested FETCH response precedes unsolicited ones, because scripts read the first."""
     await load(store, talk, SMALL, SMALL)
     async with connected(port) as other:
         await other.ok("SELECT INBOX")
@@ -154,7 +154,7 @@ async def test_the_requested_response_comes_first(
 async def test_nul_appears_only_in_a_literal8(
     store: AsyncClient, talk: Talk, padding_bytes: int
 ) -> None:
-    """Other literals have 0x80 in its place, so that sizes and offsets stay the same."""
+    """A plain literal has 0x80 in place of NUL, so that sizes and offsets stay the same."""
     body = b"x" * padding_bytes + b"a\0b"
     message = b"Subject: c\0d\r\nContent-Description: =?utf-8?q?e=00=0D=0Af?=\r\n\r\n" + body
     await load(store, talk, message)
@@ -169,7 +169,7 @@ async def test_nul_appears_only_in_a_literal8(
 
 @pytest.mark.parametrize("encoding", DECODERS)
 def test_decoding_does_not_depend_on_block_boundaries(encoding: str) -> None:
-    """This holds for malformed input too."""
+    """Decoding gives the same result for any block boundaries, even for malformed input."""
     decode, generator = DECODERS[encoding], random.Random(1)
     pieces = [b"=", b" ", b"\t", b"\r\n", b"\r", b"4", b"1", b"x", b"=41", b"=\r\n", b"QUJD" * 2]
     for _ in range(3000):
@@ -188,7 +188,7 @@ def test_quoted_printable() -> None:
 async def test_any_range_of_a_decoded_part(
     store: AsyncClient, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ranges agree with the whole part and with BINARY.SIZE, in any order."""
+    """Partial BINARY fetches in any order agree with the complete part and with BINARY.SIZE."""
     monkeypatch.setattr(decoded, "BLOCK_BYTES", 7)
     generator = random.Random(2)
     data = generator.randbytes(600)
@@ -205,7 +205,7 @@ async def test_any_range_of_a_decoded_part(
 
 
 async def test_binary_ends_lines_of_text_with_crlf(store: AsyncClient, talk: Talk) -> None:
-    """RFC 3516 section 6 requires it. Files, UTF-16, base64 and binary data stay as they are."""
+    """BINARY returns text with CRLF (RFC 3516), but leaves files, UTF-16 and base64 unchanged."""
     data = b"a\nb"
     text = part("quoted-printable", b"a=0Ab", "text/plain")
     attached = b"Content-Disposition: attachment\r\n" + text
@@ -220,7 +220,7 @@ async def test_binary_ends_lines_of_text_with_crlf(store: AsyncClient, talk: Tal
 
 
 async def test_runs_of_blanks_are_decoded_in_linear_time(store: AsyncClient, talk: Talk) -> None:
-    """A quadratic decoder would need hours."""
+    """A megabyte of quoted-printable spaces decodes quickly; a quadratic decoder needs hours."""
     body = b" " * MIB + b"x"
     await load(store, talk, part("quoted-printable", body))
     began_s = time.process_time()
@@ -232,7 +232,7 @@ async def test_runs_of_blanks_are_decoded_in_linear_time(store: AsyncClient, tal
 async def test_a_partial_fetch_reads_only_its_part(
     store: AsyncClient, port: int, talk: Talk, monkeypatch: pytest.MonkeyPatch, item: str
 ) -> None:
-    """After the first pass over a part, this holds at any offset and on any connection."""
+    """After one pass over a part, a partial FETCH on any connection reads only near its range."""
     await load(store, talk, in_base64(random.Random(3).randbytes(3 * MIB)))
     reads = count_reads(monkeypatch)
     await literals(talk, f"1 {item}.PEEK[1]<0.1000>")
@@ -247,7 +247,7 @@ async def test_a_partial_fetch_reads_only_its_part(
 
 
 async def test_many_items_are_not_held_in_memory(store: AsyncClient, talk: Talk) -> None:
-    """A response of 24 MB is sent with a few megabytes."""
+    """A FETCH response of 24 MB is sent with only a few megabytes of memory."""
     await load(store, talk, b"X: " + b"h" * 240_000 + b"\r\n\r\n")
     kinds = ("BODY.PEEK[]", "BINARY.PEEK[]", "BODY.PEEK[HEADER.FIELDS (X)]")
     items = " ".join(f"{kinds[number % 3]}<{number}.240000>" for number in range(99))
@@ -267,7 +267,7 @@ async def test_many_items_are_not_held_in_memory(store: AsyncClient, talk: Talk)
 
 
 async def test_the_field_index_agrees_with_a_scan() -> None:
-    """Fields keep their order, spelling and folding."""
+    """The header field index selects the same fields as a scan, in the same order and form."""
     generator = random.Random(4)
     lines = [b"A: 1\r\n", b"a : 2\r\n", b"B:\r\n", b" folded\r\n", b"C: 3\r\n", b"stray\r\n"]
     header = b"".join(generator.choices(lines, k=3000))
@@ -280,7 +280,7 @@ async def test_the_field_index_agrees_with_a_scan() -> None:
 
 
 async def test_a_huge_address_field_is_parsed_in_steps() -> None:
-    """The event loop runs in between, and an address that the limit cuts off is left out."""
+    """Parsing a huge address field yields to the event loop, and omits a truncated address."""
     steps = []
 
     async def checkpoint() -> None:
@@ -324,7 +324,7 @@ async def test_a_slow_download_outlasts_every_deadline(
 async def test_an_expunge_does_not_cut_off_a_download(
     store: AsyncClient, port: int, talk: Talk
 ) -> None:
-    """A literal that has begun is completed."""
+    """A literal that is being sent is completed even if its message is expunged."""
     message = SMALL + b"x" * (16 * MIB)
     await load(store, talk, message)
     talk.send("a FETCH 1 BODY.PEEK[]\r\n")
@@ -338,7 +338,7 @@ async def test_an_expunge_does_not_cut_off_a_download(
 
 
 async def test_the_write_timeout_counts_from_the_last_progress() -> None:
-    """A client that keeps reading is served, however long it takes. One that stops is dropped."""
+    """A client that keeps reading is served indefinitely, and one that stops is disconnected."""
     ours, theirs = socket.socketpair()
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     _, writer = await asyncio.open_connection(sock=ours)
@@ -358,7 +358,7 @@ async def test_the_write_timeout_counts_from_the_last_progress() -> None:
 async def test_message_global_has_an_envelope_in_rev2(
     store: AsyncClient, port: int, talk: Talk
 ) -> None:
-    """IMAP4rev1 clients see a basic part, although both share the index of the mailbox."""
+    """Only IMAP4rev2 clients see an envelope for message/global, although the index is shared."""
     await load(store, talk, part("8bit", SMALL, "message/global"))
     basic = '* 1 FETCH (BODY ("message" "global" NIL NIL NIL "8bit" 20'
     assert await talk.ok("FETCH 1 BODY") == [basic + "))"]
@@ -382,7 +382,7 @@ async def test_decoded_header_text_is_encoded_again(store: AsyncClient, talk: Ta
 
 
 async def test_a_field_name_cannot_break_the_response(store: AsyncClient, talk: Talk) -> None:
-    """The label quotes it, or the command is refused."""
+    """A special header field name is quoted in the FETCH response, or the command is rejected."""
     await load(store, talk, SMALL)
     [response] = await talk.ok('FETCH 1 BODY.PEEK[HEADER.FIELDS ("a)] \\"")]')
     assert response == '* 1 FETCH (BODY[HEADER.FIELDS ("a)] \\"")] {2}\r\n\r\n)'
@@ -391,7 +391,7 @@ async def test_a_field_name_cannot_break_the_response(store: AsyncClient, talk: 
 
 
 async def test_preview(store: AsyncClient, talk: Talk) -> None:
-    """It has at most 200 characters, and is an empty string for a message without text."""
+    """PREVIEW has at most 200 characters, and is an empty string for a message without text."""
     text = part("8bit", "ä".encode() * 300, "text/plain; charset=utf-8")
     await load(store, talk, text, in_base64(b"\1"))
     assert await talk.ok("FETCH 1:2 (PREVIEW (LAZY))") == [

@@ -16,7 +16,7 @@ async def test_usage_and_limits(node: str, talk: Talk) -> None:
 
 
 async def test_root_of_a_future_mailbox(talk: Talk) -> None:
-    """The mailbox need not exist, but its name must be valid, since it is echoed."""
+    """GETQUOTAROOT accepts a nonexistent mailbox, but only with a name that is safe to echo."""
     assert await talk.ok("GETQUOTAROOT New") == ['* QUOTAROOT "New" ""', '* QUOTA "" ()']
     await talk.ok("ENABLE UTF8=ACCEPT")
     [response] = await talk("GETQUOTAROOT {}", b"a\r\n* BYE")

@@ -1,4 +1,4 @@
-"""What clients say becomes commands or a reason, and nothing else."""
+"""Tests of the IMAP parser: any input results in either a command or an IMAP error."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ HEADERS = [
 
 
 async def read(data: bytes, most: int = 1000) -> list[bytes]:
-    """One command out of these bytes, with the client's literals asked for."""
+    """Read one command from the given bytes, granting every request to send a literal."""
     stream = asyncio.StreamReader()
     stream.feed_data(data)
     stream.feed_eof()
@@ -51,8 +51,8 @@ async def read(data: bytes, most: int = 1000) -> list[bytes]:
     return await CommandReader(stream).command(most, most, 10 * most, go_on)
 
 
-def test_commands_become_what_they_say() -> None:
-    """Quotes, sets, lists and sections are read as RFC 9051 section 9 writes them."""
+def test_commands_are_parsed() -> None:
+    """Quoted strings, sets, lists and sections are parsed as RFC 9051 section 9 defines them."""
     assert parse([COMMANDS[0]]) == c.Login('al"ice', "secret")
     assert parse([COMMANDS[1]]) == c.Authenticate("PLAIN", b"\0alice\0secret")
     fetch = parse([COMMANDS[5]])
@@ -88,21 +88,21 @@ def test_commands_become_what_they_say() -> None:
         b"a1 STORE 1 FLAGS",
     ],
 )
-def test_what_is_no_command_is_refused_with_a_reason(line: bytes) -> None:
-    """BadError has a text for the client."""
+def test_invalid_commands_are_rejected_with_a_reason(line: bytes) -> None:
+    """A malformed command raises BadError with a text for the client."""
     with pytest.raises(BadError, match=r"\w"):
         parse([line])
 
 
 async def test_a_literal_is_a_part_of_its_command() -> None:
-    """It may hold anything, line ends too."""
+    """A literal in a command may contain any bytes, including line endings."""
     pieces = await read(b"a1 LOGIN {5}\r\nal\r\ne {6+}\r\nsecret\r\nnext")
     assert pieces == [b"a1 LOGIN {5}", b"al\r\ne", b" {6+}", b"secret", b""]
     assert parse(pieces) == c.Login("al\r\ne", "secret")
 
 
-async def test_what_is_too_large_is_refused_before_it_is_read() -> None:
-    """10 GB cost nothing, and the client is told why."""
+async def test_oversized_input_is_rejected_before_it_is_read() -> None:
+    """A literal of 10 GB or an overlong line is rejected with the reason, without buffering it."""
     with pytest.raises(LiteralRefusedError, match="too large"):
         await read(b"a1 APPEND INBOX {10000000000}\r\n")
     with pytest.raises(ByeError, match="too large"):
@@ -113,8 +113,8 @@ async def test_what_is_too_large_is_refused_before_it_is_read() -> None:
         await read(b"a1 LOGIN " + b"{0+}\r\n " * 1000 + b"\r\n")
 
 
-def test_near_commands_never_do_harm() -> None:
-    """Whatever comes, a command comes of it or an ImapError; MAILRAFT_FUZZ_SEED plays it again."""
+def test_fuzzed_commands_raise_only_imap_errors() -> None:
+    """A mutated command either parses or raises ImapError. MAILRAFT_FUZZ_SEED replays a run."""
 
     def feed(data: bytes) -> None:
         try:
@@ -132,7 +132,7 @@ def test_near_commands_never_do_harm() -> None:
 
 
 def test_any_header_has_an_envelope() -> None:
-    """Ten parts, whatever is in it."""
+    """ENVELOPE can be formatted for any mutated header without an error."""
     rng = random.Random(fuzzing.seed())
     for _ in range(fuzzing.inputs()):
         data = fuzzing.changed(rng, HEADERS)[:20_000]
@@ -160,7 +160,9 @@ def test_any_header_has_an_envelope() -> None:
     ],
 )
 def test_addresses(written: bytes, meant: list[tuple[bytes, ...]]) -> None:
-    """Name, route, mailbox, host, as written; groups begin and end."""
+    """Addresses are split into name, route, mailbox and host, and groups have start and end
+    marks.
+    """
     assert addresses(written) == meant
 
 
@@ -169,20 +171,20 @@ def test_addresses(written: bytes, meant: list[tuple[bytes, ...]]) -> None:
     [("Entwürfe", "Entw&APw-rfe"), ("A&B", "A&-B"), ("台北", "&U,BTFw-"), ("😀", "&2D3eAA-")],
 )
 def test_names_in_utf_7(name: str, encoded: str) -> None:
-    """There is one way to write each."""
+    """Each mailbox name has one encoding in modified UTF-7, which decodes back to the name."""
     assert utf7.encode(name) == encoded
     assert utf7.decode(encoded) == name
 
 
 def test_strings_are_quoted_where_they_can_be() -> None:
-    """Anything else is a literal."""
+    """Short ASCII strings are quoted, and strings with line breaks or 8-bit bytes are literals."""
     assert string(b'a "b" \\') == b'"a \\"b\\" \\\\"'
     assert string(b"a\r\nb") == b"{4}\r\na\r\nb"
     assert string("ü".encode()) == "{2}\r\nü".encode()
 
 
 def matches(pattern: str, name: str) -> bool:
-    """As RFC 9051 section 6.3.9 says it, letter by letter."""
+    """Match a LIST pattern character by character, as a reference for RFC 9051 section 6.3.9."""
     if not pattern:
         return not name
     if pattern[0] not in "*%":
@@ -192,7 +194,7 @@ def matches(pattern: str, name: str) -> bool:
 
 
 def test_patterns_of_names() -> None:
-    """Any pattern finds what the rules say."""
+    """Random LIST patterns match the same names as the reference implementation."""
     rng = random.Random(fuzzing.seed())
     for _ in range(5000):
         pattern = "".join(rng.choices("ab/*%", k=rng.randrange(1, 8)))

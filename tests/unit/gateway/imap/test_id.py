@@ -9,13 +9,13 @@ from imap_talk import Talk, connected
 
 @pytest.mark.parametrize("user", ["", "alice"])
 async def test_the_server_identifies_itself_in_any_state(port: int, user: str) -> None:
-    """The response contains no version and none of the client's text."""
+    """ID works before and after login, and its response has no version and no client text."""
     async with connected(port, user) as talk:
         for arguments in ("NIL", "()", '("name" "client" "os" NIL)'):
             assert await talk.ok(f"ID {arguments}") == ['* ID ("name" "mailraft")']
 
 
 async def test_the_argument_is_required(talk: Talk) -> None:
-    """A missing or unterminated list is a syntax error."""
+    """ID with a missing or unterminated parameter list is a syntax error."""
     for command in ("ID", 'ID ("name"'):
         assert (await talk(command))[0].startswith("BAD")

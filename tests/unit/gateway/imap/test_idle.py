@@ -20,7 +20,7 @@ async def start_idle(talk: Talk) -> None:
 
 
 async def test_changes_arrive_until_done(port: int, talk: Talk) -> None:
-    """Any other line ends IDLE with BAD."""
+    """IDLE sends changes until the client sends DONE, and any other line ends it with BAD."""
     await talk.ok("SELECT INBOX")
     await start_idle(talk)
     async with connected(port) as other:
@@ -34,7 +34,7 @@ async def test_changes_arrive_until_done(port: int, talk: Talk) -> None:
 
 
 async def test_a_bye_during_idle_leaves_no_read_pending(node: str) -> None:
-    """The listener reads the stream again when it closes the connection."""
+    """After BYE during IDLE no read is pending, so the listener can read the stream to close it."""
     outcome: asyncio.Future[bytes] = asyncio.Future()
     async with AsyncClient(node, insecure=True) as mail:
         server = ImapServer(mail, imap_gateway.OnePassword(mail), ImapSettings(plain_login=True))

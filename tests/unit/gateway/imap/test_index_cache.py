@@ -1,4 +1,4 @@
-"""What a gateway remembers of a mailbox saves calls, and changes no answer."""
+"""The gateway's mailbox index saves requests to the store, and changes no response."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
 async def look(talk: Talk, select: bool) -> list[str]:
-    """All that an index has, without what each gateway has for itself."""
+    """Return the responses that the index can serve, without the gateway-local Recent flag."""
     opened = await talk.ok("SELECT INBOX (CONDSTORE)" if select else "NOOP")
     told = [each for each in opened if select and ("UNSEEN" in each or "EXISTS" in each)]
     for command in ("FETCH 1:* (UID FLAGS MODSEQ ENVELOPE)", "SEARCH UNSEEN SUBJECT 1"):
@@ -29,10 +29,10 @@ async def look(talk: Talk, select: bool) -> list[str]:
 
 
 @pytest.mark.parametrize("page_size", [1, 1000])
-async def test_a_gateway_tells_the_same_as_one_that_remembers_nothing(
+async def test_responses_are_the_same_with_and_without_the_cache(
     node: str, talk: Talk, page_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whichever of them made the changes, and however far an index is behind."""
+    """Gateways with and without a cache agree, whichever made the changes and after any lag."""
     monkeypatch.setattr(limits, "PAGE_SIZE_MAX", page_size)
     monkeypatch.setattr(indexes, "PAGES_MAX", 2)
     monkeypatch.setattr(tables, "ROWS_OF_CONTENT_MAX", 3)
@@ -54,8 +54,8 @@ async def test_a_gateway_tells_the_same_as_one_that_remembers_nothing(
             assert await look(talk, select) == await look(other, select)
 
 
-async def test_a_command_is_one_call(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once the index has what it asks for, though the mailbox changes."""
+async def test_a_command_needs_one_request(talk: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a warm index, each command needs one request to the store, even after changes."""
     await talk.append("INBOX", MAIL, flags="\\Seen")
     # The first use of a keyword in an account also stores its spelling.
     await talk.append("INBOX", MAIL, flags="work")
@@ -75,8 +75,10 @@ async def test_a_command_is_one_call(talk: Talk, monkeypatch: pytest.MonkeyPatch
         assert len(calls) == 1, command
 
 
-async def test_a_change_that_another_made_first_hides_no_news(port: int, talk: Talk) -> None:
-    """Its MODSEQ is the next one, and yet not of this client."""
+async def test_a_redundant_store_does_not_hide_the_changes_of_another_session(
+    port: int, talk: Talk
+) -> None:
+    """A STORE that sees the next MODSEQ from another session's write reports all its changes."""
     await talk.append("INBOX", MAIL, MAIL)
     await talk.ok("SELECT INBOX")
     async with connected(port) as other:
@@ -88,7 +90,9 @@ async def test_a_change_that_another_made_first_hides_no_news(port: int, talk: T
 async def test_the_index_finds_what_the_store_finds(
     talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also in a field that is too long for a message's record."""
+    """SEARCH gives the same results from the index and from the store, also for truncated
+    fields.
+    """
     await talk.append("INBOX", 'From: "Müller, A" <a@example.org>\r\n\r\n'.encode(), flags="$junk")
     await talk.append("INBOX", b"Subject: %b end\r\n\r\n" % (b"long " * 600), MAIL)
     await talk.ok("SELECT INBOX")
@@ -106,10 +110,10 @@ async def test_the_index_finds_what_the_store_finds(
             assert await talk.ok(f"SEARCH {words}") == [f"* SEARCH{found}"], words
 
 
-async def test_the_first_unseen_is_sought_at_both_ends(
+async def test_the_first_unseen_message_is_searched_at_both_ends(
     talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Between them it is not told, and no other in its place."""
+    """SELECT omits UNSEEN if the first unseen message is far from both ends of the mailbox."""
     monkeypatch.setattr(opening, "SEEN_MAX", 1)
     await talk.append("INBOX", *[MAIL] * 9)
     await talk.ok("SELECT INBOX")
@@ -119,8 +123,8 @@ async def test_the_first_unseen_is_sought_at_both_ends(
         assert [it.split()[3] for it in await talk.ok("SELECT INBOX") if "UNSEEN" in it] == first
 
 
-def test_what_was_read_before_a_change_is_not_kept_after_it() -> None:
-    """Nor are changes taken in that come late, or leave a gap."""
+def test_stale_values_do_not_enter_the_index() -> None:
+    """The index ignores flags read before a change, and changes that are late or leave a gap."""
     index = indexes.Indexes(10**6).of("alice", mailbox_pb2.Mailbox(highest_modseq=5))
     for since, until in ((5, 7), (5, 6), (8, 9)):
         index.take_in(since, until, [], [])
@@ -132,7 +136,7 @@ def test_what_was_read_before_a_change_is_not_kept_after_it() -> None:
 
 
 def test_memory_is_bounded() -> None:
-    """The oldest index goes; one that is too large pushes out no other."""
+    """The least recently used index is evicted, and an oversized index evicts no other."""
     every = indexes.Indexes(100_000)
     some = [every.of(account, mailbox_pb2.Mailbox()) for account in "abcd"]
     for index, size in zip(some, (40_000, 40_000, 40_000, 60_000), strict=True):

@@ -1,4 +1,4 @@
-"""Mail that is stored with bare LF is served as if it had CRLF."""
+"""Messages that are stored with bare LF line endings are served as if they had CRLF."""
 
 from __future__ import annotations
 
@@ -44,16 +44,16 @@ ITEMS = (
 
 
 async def the_same(talk: Talk, items: str) -> str:
-    """What is told of the first message, and so of all."""
+    """Fetch the items of all messages, assert that the responses are equal, and return one."""
     [told] = {each.partition("FETCH ")[2] for each in await talk.ok(f"FETCH 1:* ({items})")}
     return told
 
 
 @pytest.mark.parametrize("in_pieces", [False, True])
-async def test_every_answer_is_that_of_the_mail_with_crlf(
+async def test_responses_equal_those_for_the_message_with_crlf(
     node: str, talk: Talk, in_pieces: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also where line ends are mixed. What is stored stays as it is."""
+    """Messages with LF, CRLF and mixed endings give equal responses, and are stored unchanged."""
     if in_pieces:
         monkeypatch.setattr(content, "WHOLE_BYTES", 20)
         monkeypatch.setattr(line_ends, "PLACE_EVERY_BYTES", 4)
@@ -72,8 +72,8 @@ async def test_every_answer_is_that_of_the_mail_with_crlf(
     assert await talk.ok("SORT (SIZE) UTF-8 ALL") == ["* SORT 1 2 3"]
 
 
-async def test_a_large_mail(node: str, talk: Talk) -> None:
-    """It is stored and read in pieces, which end between CR and LF."""
+async def test_a_large_message_is_converted_across_chunks(node: str, talk: Talk) -> None:
+    """Line endings are converted correctly when a chunk ends between a CR and its LF."""
     head = b"Subject: large!\n\n"
     body = b"\r\n" * 700_000 + random.Random(1).randbytes(400_000).hex("\n", 30).encode()
     stored = head + body
@@ -87,7 +87,7 @@ async def test_a_large_mail(node: str, talk: Talk) -> None:
 
 
 async def test_a_binary_file_has_no_lines(talk: Talk) -> None:
-    """BINARY gives it as it is stored."""
+    """BINARY returns a part with the binary transfer encoding exactly as it is stored."""
     await talk.append("INBOX", b"Content-Type: a/b\nContent-Transfer-Encoding: binary\n\n1\n2")
     await talk.ok("SELECT INBOX")
     assert await the_same(talk, "BINARY.PEEK[1]") == "(BINARY[1] {3}\r\n1\n2)"

@@ -46,7 +46,7 @@ async def test_stored_name_with_separator(node: str, talk: Talk) -> None:
 
 
 async def test_pattern_limit(talk: Talk) -> None:
-    """A pattern over the limit is ignored, and the other patterns still apply."""
+    """LIST silently ignores a pattern over the length limit, and applies the other patterns."""
     inbox = '* LIST (\\HasNoChildren) "/" "INBOX"'
     assert await talk.ok('LIST "" {}', b"%*" * 5000) == []
     assert await talk.ok('LIST "" ({} INBOX)', b"a*" * 5000) == [inbox]

@@ -17,7 +17,7 @@ from mailraft.wire import passwords
 
 @pytest.fixture
 async def port(node: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
-    """The port of a gateway that checks passwords in the store."""
+    """Yield the port of a gateway that checks passwords in the store."""
     monkeypatch.setattr(logins, "SLOW_FIRST_S", 0.0)
     async with AsyncClient(node, insecure=True) as client:
         await client.set_password("alice", passwords.hashed(PASSWORD))
@@ -26,7 +26,7 @@ async def port(node: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]
 
 
 async def test_literals_are_accepted(port: int) -> None:
-    """The response lists the capabilities of the authenticated state."""
+    """LOGIN accepts literals, and its response lists the capabilities for a logged-in client."""
     async with connected(port, "") as talk:
         [result] = await talk("LOGIN {} {}", b"alice", PASSWORD.encode())
         assert result.startswith("OK [CAPABILITY IMAP4rev1 ")
@@ -44,7 +44,7 @@ async def test_refusals_do_not_reveal_accounts(port: int) -> None:
 async def test_a_throttled_login_fails_temporarily(
     port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A client that has the right password is not told to discard it."""
+    """A throttled login gets a temporary error, so the client does not discard its password."""
     monkeypatch.setattr(logins, "FOR_ACCOUNT_MAX", 1)
     async with connected(port, "") as talk:
         await talk("LOGIN alice wrong")
@@ -52,19 +52,19 @@ async def test_a_throttled_login_fails_temporarily(
 
 
 async def test_repeated_failures_close_the_connection(port: int) -> None:
-    """The last allowed failure is answered with BYE."""
+    """The server responds with BYE when a connection reaches the limit of failed logins."""
     async with connected(port, "") as talk:
         responses = [(await talk("LOGIN alice wrong"))[0] for _ in range(LOGINS_MAX)]
     assert [each.startswith("* BYE") for each in responses] == [False] * (LOGINS_MAX - 1) + [True]
 
 
 async def test_a_second_login_is_invalid(talk: Talk) -> None:
-    """The connection stays authenticated."""
+    """A second LOGIN gets BAD, and the connection stays authenticated."""
     assert await talk(f"LOGIN alice {PASSWORD}") == ["BAD Already logged in"]
     await talk.ok("SELECT INBOX")
 
 
 async def test_plaintext_needs_permission(node: str) -> None:
-    """Without TLS, the right password is refused by default."""
+    """By default, LOGIN without TLS is rejected even with the correct password."""
     async with gateway(node, ImapSettings()) as port, connected(port, "") as talk:
         assert (await talk(f"LOGIN alice {PASSWORD}"))[0].startswith("NO [PRIVACYREQUIRED]")

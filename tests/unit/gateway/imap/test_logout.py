@@ -9,7 +9,7 @@ from imap_talk import Talk, connected
 
 @pytest.mark.parametrize("user", ["", "alice"])
 async def test_bye_precedes_ok(port: int, user: str) -> None:
-    """The connection is then closed, and a pipelined command is not run."""
+    """LOGOUT sends BYE and OK, closes the connection, and does not run a pipelined command."""
     async with connected(port, user) as talk:
         talk.send("a LOGOUT\r\nb NOOP\r\n")
         lines = [await talk.line() for _ in range(3)]

@@ -16,5 +16,5 @@ async def test_unsubscribed_superior(talk: Talk) -> None:
 
 
 async def test_empty_pattern(talk: Talk) -> None:
-    """Unlike in LIST, the empty pattern has no special meaning."""
+    """In LSUB, unlike in LIST, the empty pattern has no special meaning."""
     assert await talk.ok('LSUB "" ""') == []

@@ -16,7 +16,7 @@ MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
 async def test_copyuid_precedes_the_expunges(talk: Talk) -> None:
-    """With QRESYNC, the tagged response carries the new HIGHESTMODSEQ (section 4.4)."""
+    """MOVE sends COPYUID before VANISHED, and then a tagged HIGHESTMODSEQ (RFC 6851)."""
     await talk.append("INBOX", MAIL, MAIL)
     await talk.ok("CREATE Work")
     await talk.ok("ENABLE QRESYNC")
@@ -29,7 +29,7 @@ async def test_copyuid_precedes_the_expunges(talk: Talk) -> None:
 
 
 async def test_a_move_within_a_mailbox_assigns_new_uids(talk: Talk) -> None:
-    """The number of messages stays the same."""
+    """MOVE to the selected mailbox gives the message a new UID and leaves no duplicate."""
     await talk.append("INBOX", MAIL, MAIL)
     await talk.ok("SELECT INBOX")
     await talk.ok("MOVE 1 INBOX")

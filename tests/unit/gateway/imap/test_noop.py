@@ -21,7 +21,9 @@ async def test_noop_sends_what_fetch_had_to_hold_back(port: int, talk: Talk) -> 
 
 
 async def test_older_flags_do_not_follow_newer_ones(port: int, talk: Talk) -> None:
-    r"""A pending update would take back the \Seen flag that the FETCH has just set."""
+    r"""A deferred flag update is dropped if it would undo the \Seen flag that FETCH has just
+    set.
+    """
     await talk.append("INBOX", MAIL)
     await talk.ok("SELECT INBOX")
     async with connected(port) as other:

@@ -10,7 +10,7 @@ MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
 async def test_invalid_combinations_are_rejected(talk: Talk) -> None:
-    """Sections 5, 6.1 and 8 forbid them."""
+    """NOTIFY gets BAD for the event combinations that RFC 5465 sections 5, 6.1 and 8 forbid."""
     for groups in (
         "(selected (MessageNew))",
         "(selected (FlagChange))",
@@ -25,7 +25,7 @@ async def test_invalid_combinations_are_rejected(talk: Talk) -> None:
 
 
 async def test_the_events_of_all_matching_groups_apply(port: int, talk: Talk) -> None:
-    """With CONDSTORE, STATUS includes HIGHESTMODSEQ (sections 6 and 5.2)."""
+    """A mailbox gets the events of all matching groups, with HIGHESTMODSEQ under CONDSTORE."""
     await talk.ok("CREATE Work")
     await talk.ok("ENABLE CONDSTORE")
     await talk.ok(
@@ -41,7 +41,7 @@ async def test_the_events_of_all_matching_groups_apply(port: int, talk: Talk) ->
 
 
 async def test_name_events_cover_the_parent_but_not_renamed_children(port: int, talk: Talk) -> None:
-    """Section 5.4 defines which mailboxes are affected."""
+    """MailboxName reports a mailbox and its parent, but not renamed children (RFC 5465, 5.4)."""
     await talk.ok("CREATE Work")
     await talk.ok("NOTIFY SET (personal (MailboxName))")
     async with connected(port) as other:
@@ -55,7 +55,7 @@ async def test_name_events_cover_the_parent_but_not_renamed_children(port: int, 
 
 
 async def test_delayed_expunges_lower_the_highest_modseq(port: int, talk: Talk) -> None:
-    """SELECTED-DELAYED holds an expunge back until a command allows it (section 6.1.2)."""
+    """SELECTED-DELAYED defers an expunge until a command allows it (RFC 5465 section 6.1.2)."""
     await talk.append("INBOX", MAIL, MAIL, flags="\\Deleted")
     await talk.ok("ENABLE QRESYNC")
     [highest] = [line for line in await talk.ok("SELECT INBOX") if "HIGHESTMODSEQ" in line]
@@ -70,7 +70,7 @@ async def test_delayed_expunges_lower_the_highest_modseq(port: int, talk: Talk) 
 
 
 async def test_idle_sends_no_events_after_notify_none(port: int, talk: Talk) -> None:
-    """IDLE sends exactly the events that NOTIFY has requested (section 4)."""
+    """After NOTIFY NONE, IDLE sends no events (RFC 5465 section 4)."""
     await talk.ok("SELECT INBOX")
     await talk.ok("NOTIFY NONE")
     async with connected(port) as other:
@@ -83,7 +83,7 @@ async def test_idle_sends_no_events_after_notify_none(port: int, talk: Talk) -> 
 
 
 async def test_data_of_a_new_message_has_uid_and_modseq_with_condstore(talk: Talk) -> None:
-    """Every unsolicited FETCH response must include both (RFC 7162 section 3.2.4)."""
+    """With CONDSTORE, the FETCH response for a new message has UID and MODSEQ (RFC 7162)."""
     await talk.ok("SELECT INBOX (CONDSTORE)")
     await talk.ok("NOTIFY SET (selected (MessageNew (RFC822.SIZE) MessageExpunge))")
     lines = await talk.ok("APPEND INBOX {}", MAIL)
@@ -91,7 +91,7 @@ async def test_data_of_a_new_message_has_uid_and_modseq_with_condstore(talk: Tal
 
 
 async def test_an_update_context_sends_data_of_new_matching_messages(talk: Talk) -> None:
-    """The order of the responses is EXISTS, FETCH and ESEARCH (section 7)."""
+    """UPDATE with FETCH items sends EXISTS, FETCH and ESEARCH in order (RFC 5465 section 7)."""
     await talk.ok("SELECT INBOX")
     talk.send("s SEARCH RETURN (COUNT UPDATE (UID)) SUBJECT one\r\n")
     assert (await talk.until("s"))[-1].startswith("OK")
@@ -101,7 +101,7 @@ async def test_an_update_context_sends_data_of_new_matching_messages(talk: Talk)
 
 
 async def test_a_flag_change_precedes_its_search_update(port: int, talk: Talk) -> None:
-    """The order also holds for a change that is reported during a FETCH (section 5.1)."""
+    """With NOTIFY, a flag change precedes the ESEARCH that it causes, even during a FETCH."""
     await talk.append("INBOX", MAIL)
     await talk.ok("SELECT INBOX")
     await talk.ok("SEARCH RETURN (UPDATE) SEEN")

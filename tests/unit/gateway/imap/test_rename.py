@@ -6,7 +6,7 @@ TRASH = '* LIST (\\HasChildren \\Trash) "/" "Trash"'
 
 
 async def test_special_use_does_not_enter_the_trash(talk: Talk) -> None:
-    """A mailbox and its inferiors lose their use in the trash; a common name restores it."""
+    """Mailboxes lose their special use in the trash, and regain it from a common name outside."""
     for name in ("Trash", "Sent", "Sent/Old (USE (\\Archive))"):
         await talk.ok(f"CREATE {name}")
     await talk.ok("RENAME Sent Outgoing")
@@ -21,7 +21,7 @@ async def test_special_use_does_not_enter_the_trash(talk: Talk) -> None:
 
 
 async def test_refused_rename_changes_nothing(talk: Talk) -> None:
-    """No superior of the new name is created when the command fails."""
+    """A RENAME that fails creates no superior mailbox of the new name."""
     await talk.ok("CREATE a")
     before = await talk.ok('LIST "" *')
     for arguments, code in [
@@ -36,7 +36,7 @@ async def test_refused_rename_changes_nothing(talk: Talk) -> None:
 
 
 async def test_rename_inbox(talk: Talk) -> None:
-    """The messages move, while INBOX and its inferiors stay."""
+    """RENAME of INBOX moves its messages, while INBOX and its inferior mailboxes stay."""
     await talk.ok("CREATE INBOX/a")
     await talk.append("INBOX", b"Subject: x\r\n\r\n")
     await talk.ok("RENAME INBOX b")
@@ -48,7 +48,7 @@ async def test_rename_inbox(talk: Talk) -> None:
 
 
 async def test_subscriptions(talk: Talk) -> None:
-    """The new name is subscribed, and the old one stays so until the client unsubscribes."""
+    """RENAME subscribes the new name, and the old name stays subscribed until UNSUBSCRIBE."""
     await talk.ok("UNSUBSCRIBE INBOX")
     await talk.ok("CREATE a/x")
     await talk.ok("SUBSCRIBE a/x")
@@ -59,7 +59,7 @@ async def test_subscriptions(talk: Talk) -> None:
 
 
 async def test_the_normalized_name_is_reported_as_subscribed(talk: Talk) -> None:
-    """The LIST response shows that the subscription followed (RFC 9051 section 6.3.6)."""
+    """The LIST response for a normalized new name shows its subscription (RFC 9051, 6.3.6)."""
     for command in ("ENABLE IMAP4rev2", "CREATE a", "SUBSCRIBE a"):
         await talk.ok(command)
     assert await talk.ok('RENAME a "e\u0301"') == [

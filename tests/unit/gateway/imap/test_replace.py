@@ -13,7 +13,7 @@ OLD, NEW = b"Subject: old\r\n\r\ntext\r\n", b"Subject: new\r\n\r\ntext\r\n"
 
 
 async def test_the_new_uid_comes_before_the_expunge(talk: Talk) -> None:
-    r"""The new message inherits no flags, and other \Deleted messages stay."""
+    """REPLACE sends APPENDUID first, inherits no flags, and expunges no other deleted message."""
     await talk.append("INBOX", OLD, OLD, flags="\\Deleted \\Flagged")
     await talk.ok("SELECT INBOX")
     first, *updates = await talk.ok("UID REPLACE 2 INBOX (\\Draft) {}", NEW)
@@ -36,7 +36,7 @@ async def test_into_another_mailbox_from_parts_of_the_old_message(talk: Talk) ->
 
 
 async def test_a_failure_changes_nothing(talk: Talk) -> None:
-    """The old message stays, and no new one appears."""
+    """After a failed REPLACE, the old message remains and no new one exists."""
     await talk.append("INBOX", OLD, OLD)
     assert (await talk("REPLACE 1 INBOX {}", NEW))[-1].startswith("BAD")
     await talk.ok("SELECT INBOX")
@@ -71,7 +71,7 @@ async def test_a_draft_is_replaced_once(port: int, talk: Talk) -> None:
 async def test_a_failed_expunge_removes_the_new_message(
     talk: Talk, monkeypatch: pytest.MonkeyPatch, command: str, error: Exception, remaining: str
 ) -> None:
-    """The new message stays only if the old one may have been expunged. No new UID is reported."""
+    """A failed REPLACE or MOVE keeps the new message only if the old one may be expunged."""
     await talk.append("INBOX", OLD)
     await talk.ok("SELECT INBOX")
 

@@ -61,7 +61,7 @@ async def test_random_keys_match_as_sets_do(inbox: Talk) -> None:
 
 
 async def test_deeply_nested_keys(inbox: Talk) -> None:
-    """Keys that exceed the store's filter and Python's recursion limit are answered."""
+    """SEARCH handles keys nested beyond the store's filter limit and Python's recursion limit."""
     keys = [f"HEADER In-Reply-To <m{each}@example.org>" for each in range(506, 6, -1)]
     assert await search(inbox, "OR " + " OR ".join(keys[:-1]) + f" {keys[-1]}") == [7, 8]
     assert await search(inbox, "OR " * 499 + " ".join(keys)) == [7, 8]
@@ -89,7 +89,9 @@ async def test_keywords_compare_without_case(inbox: Talk) -> None:
 
 
 async def test_sent_dates_of_every_form(talk: Talk) -> None:
-    """The day counts as it is written, whatever the zone and the format."""
+    """SENTON and related keys compare the day as written in the Date field, in any zone or
+    format.
+    """
     dates = (
         "Tue, 1 Dec 2026 23:59:00 -1200",
         "2026-12-01T00:10:00+14:00",
@@ -135,7 +137,7 @@ async def test_modseq_of_the_results(inbox: Talk) -> None:
 
 
 async def test_saved_results(inbox: Talk) -> None:
-    """SAVE stores what is returned, and a command that gets BAD leaves it (RFC 5182)."""
+    """SAVE stores the returned results, and a command that gets BAD keeps them (RFC 5182)."""
     expected = {
         "": [2, 4, 6, 8],
         " MIN MAX": [2, 8],
@@ -189,7 +191,7 @@ async def test_object_ids(inbox: Talk) -> None:
 
 
 async def test_text_includes_the_header_fields_of_mime_parts(talk):
-    """They count for TEXT (RFC 9051 section 6.4.4), but not as fields of the message."""
+    """Header fields of MIME parts match TEXT (RFC 9051 section 6.4.4), but do not match HEADER."""
     await talk.append(
         "INBOX",
         b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n"

@@ -14,7 +14,7 @@ MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
 async def test_a_failed_select_closes_the_previous_mailbox(talk: Talk) -> None:
-    """The connection returns to the authenticated state."""
+    """After a failed SELECT, the connection is in the authenticated state without a mailbox."""
     assert (await talk("SELECT INBOX"))[-1].startswith("OK [READ-WRITE]")
     assert (await talk("EXAMINE INBOX"))[-1].startswith("OK [READ-ONLY]")
     closed, tagged = await talk("SELECT Missing")
@@ -24,7 +24,7 @@ async def test_a_failed_select_closes_the_previous_mailbox(talk: Talk) -> None:
 
 
 async def test_qresync_reports_changes_of_the_known_uids(talk: Talk) -> None:
-    """It reports nothing if the UIDVALIDITY differs."""
+    """QRESYNC reports the changes to the known UIDs, and nothing if the UIDVALIDITY differs."""
     await talk.append("INBOX", *[MAIL] * 4)
     await talk.ok("ENABLE QRESYNC")
     opened = " ".join(await talk.ok("SELECT INBOX"))
@@ -48,7 +48,7 @@ async def test_qresync_reports_changes_of_the_known_uids(talk: Talk) -> None:
 async def test_a_listing_from_modseq_zero_does_not_corrupt_the_index(
     node: str, port: int, talk: Talk, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
-    """Such a listing has no expunges, so later sessions would see the expunged messages."""
+    """A change listing from MODSEQ 0 has no expunges, so it must not update the shared index."""
     await talk.append("INBOX", *[MAIL] * 6)
     await talk.ok("SELECT INBOX")
     await talk.ok("FETCH 1:* FLAGS")

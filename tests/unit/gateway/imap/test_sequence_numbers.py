@@ -1,4 +1,4 @@
-"""UIDs and sequence numbers."""
+"""Tests of UID ranges and of the mapping between UIDs and sequence numbers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ SEED = 7
 
 
 def test_sequence_numbers_follow_the_uids() -> None:
-    """As in a plain list, whatever comes and goes."""
+    """UidMap numbers messages like a plain list, through random additions and expunges."""
     rng = random.Random(SEED)
     known, plain, latest = uids.UidMap(), [], 0
     for _ in range(200):
@@ -28,7 +28,7 @@ def test_sequence_numbers_follow_the_uids() -> None:
 
 
 def test_ranges_are_sets() -> None:
-    """Common, without and joined do what they do with sets."""
+    """The intersection, difference and merge of ranges agree with the operations on sets."""
     rng = random.Random(SEED)
     for _ in range(500):
         one, other = ({rng.randrange(30) for _ in range(rng.randrange(20))} for _ in range(2))

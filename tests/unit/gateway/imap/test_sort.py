@@ -76,7 +76,7 @@ async def test_modseq(inbox: Talk) -> None:
 
 
 async def test_too_many_messages(inbox: Talk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A SORT above the limit is refused, and its SAVE empties the saved result."""
+    """A SORT of too many messages is rejected, and its SAVE empties the saved result."""
     monkeypatch.setattr(sorting, "MESSAGES_MAX", 3)
     await inbox.ok("SEARCH RETURN (SAVE) ALL")
     assert (await inbox("SORT RETURN (SAVE) (DATE) UTF-8 ALL"))[-1].startswith("NO [LIMIT]")
@@ -85,7 +85,7 @@ async def test_too_many_messages(inbox: Talk, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_the_paced_sort_is_stable(reverse: bool) -> None:
-    """Merging runs gives the result of sorted(), also among equal keys."""
+    """The incremental merge sort gives the same order as sorted(), also among equal keys."""
     items = random.Random(1).sample(range(7000), 7000)
     found = await sorting.sort_paced(items, lambda each: each % 9, reverse=reverse)
     assert found == sorted(items, key=lambda each: each % 9, reverse=reverse)

@@ -16,7 +16,7 @@ from mailraft.gateway.imap import ImapSettings
 
 @pytest.fixture
 async def tls_port(node: str, tmp_path: Path) -> AsyncIterator[int]:
-    """The port of a gateway that requires TLS for logins."""
+    """Yield the port of a gateway that requires TLS for logins."""
     authority.ensure(tmp_path / "certs", authority.names_of([1]), hosts=["127.0.0.1"])
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(tmp_path / "certs/node-1.pem", tmp_path / "certs/node-1.key")
@@ -25,7 +25,7 @@ async def tls_port(node: str, tmp_path: Path) -> AsyncIterator[int]:
 
 
 async def test_tls_enables_logins(tls_port: int, tmp_path: Path) -> None:
-    """The capabilities change, and TLS cannot be started a second time."""
+    """STARTTLS changes the capabilities and enables logins, and cannot be used a second time."""
     context = ssl.create_default_context(cafile=str(tmp_path / "certs/ca.pem"))
     async with connected(tls_port, "") as talk:
         assert (await talk.ok("CAPABILITY"))[0].endswith(" STARTTLS LOGINDISABLED")
@@ -39,7 +39,7 @@ async def test_tls_enables_logins(tls_port: int, tmp_path: Path) -> None:
 
 
 async def test_pipelined_plaintext_is_not_run(tls_port: int) -> None:
-    """It would be mistaken for data that TLS has protected."""
+    """Plaintext pipelined after STARTTLS is not run, because TLS has not protected it."""
     async with connected(tls_port, "") as talk:
         talk.send("a STARTTLS\r\nb NOOP\r\n")
         assert (await talk.line()).startswith("* BYE ")
@@ -47,7 +47,7 @@ async def test_pipelined_plaintext_is_not_run(tls_port: int) -> None:
 
 
 async def test_a_gateway_without_a_certificate_refuses(port: int) -> None:
-    """The connection stays usable."""
+    """Without a certificate, STARTTLS is rejected and the connection stays usable."""
     async with connected(port, "") as talk:
         assert (await talk("STARTTLS"))[0].startswith("BAD")
         await talk.ok("NOOP")

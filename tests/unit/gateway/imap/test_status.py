@@ -6,7 +6,7 @@ MESSAGE = b"Subject: x\r\n\r\ntext\r\n"
 
 
 async def test_counts(talk: Talk) -> None:
-    """Each requested item is reported once, in the order of the request."""
+    """STATUS reports each requested item once, in the order of the request."""
     await talk.append("INBOX", MESSAGE)
     await talk.append("INBOX", MESSAGE + b"more\r\n", flags="\\Seen \\Deleted")
     items = "UIDNEXT MESSAGES UNSEEN DELETED SIZE DELETED-STORAGE MESSAGES"
@@ -15,7 +15,7 @@ async def test_counts(talk: Talk) -> None:
     ]
 
 
-async def test_refusals(talk: Talk) -> None:
+async def test_invalid_requests_are_rejected(talk: Talk) -> None:
     """A missing mailbox gets NO without an echo of its name, and an unknown item gets BAD."""
     await talk.ok("ENABLE UTF8=ACCEPT")
     [response] = await talk("STATUS {} (MESSAGES)", b"a\r\n* BYE")

@@ -13,7 +13,7 @@ MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
 async def test_flags_are_added_removed_and_replaced(talk: Talk) -> None:
-    """Each form responds with the resulting flags, unless it is silent."""
+    """FLAGS, +FLAGS and -FLAGS each respond with the resulting flags, unless they are silent."""
     await talk.append("INBOX", MAIL)
     await talk.ok("SELECT INBOX")
     assert await talk.ok("STORE 1 +FLAGS (\\Seen)") == ["* 1 FETCH (FLAGS (\\Seen))"]
@@ -53,7 +53,7 @@ async def test_a_modseq_above_an_unsent_expunge_is_corrected(
 async def test_a_silent_store_reports_changes_of_others(
     port: int, talk: Talk, condition: str
 ) -> None:
-    """The client cannot compute flags that another session has set."""
+    """A silent STORE reports the flags if another session has changed them in the meantime."""
     await talk.append("INBOX", MAIL)
     await talk.ok("SELECT INBOX")
     async with connected(port) as other:

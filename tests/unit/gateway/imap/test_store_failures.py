@@ -1,4 +1,4 @@
-"""What a client is told when the store does not do as usual."""
+"""Tests of how the IMAP server handles errors and unknown outcomes from the store."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from mailraft.v1 import change_pb2, error_pb2, mailbox_pb2
     ],
 )
 def test_errors_have_codes(error: errors.MailraftError, code: str) -> None:
-    """A client can tell what passes from what does not (RFC 5530)."""
+    """Response codes let a client distinguish temporary from permanent errors (RFC 5530)."""
     assert of_store(error).code == code
 
 
-async def test_a_change_of_unknown_fate_is_done_once() -> None:
-    """It is repeated under its request id, so that no mail is there twice."""
+async def test_a_write_of_unknown_outcome_is_applied_once() -> None:
+    """A write of unknown outcome is retried under its request id, so it is not applied twice."""
     seen: list[bytes] = []
 
     async def append(request_id: bytes = b"", **_: Any) -> str:
@@ -44,7 +44,7 @@ async def test_a_change_of_unknown_fate_is_done_once() -> None:
 
 
 async def test_an_unresolved_write_is_not_reported_as_failed() -> None:
-    """A retry that reaches no leader says nothing about the outcome of the first attempt."""
+    """If the retry of a write finds no leader, the outcome is still reported as unknown."""
 
     async def append(request_id: bytes = b"", **_: Any) -> str:
         if request_id:
@@ -56,7 +56,7 @@ async def test_an_unresolved_write_is_not_reported_as_failed() -> None:
 
 
 class Changing:
-    """Tells prepared pages of changes, errors among them."""
+    """A fake store client that returns prepared pages of changes or raises prepared errors."""
 
     def __init__(self, *pages: change_pb2.ListMailboxChangesResponse | Exception) -> None:
         self.pages = list(pages)
@@ -69,7 +69,7 @@ class Changing:
 
 
 def opened(*ranges: tuple[int, int]) -> Selected:
-    """A mailbox of which a client knows these UIDs."""
+    """Return a selected mailbox in which the client knows the given UID ranges."""
     mailbox = mailbox_pb2.Mailbox(id="F1", uid_validity=1, uid_next=5, highest_modseq=10)
     selected = Selected("alice", mailbox, Indexes(0).of("alice", mailbox), read_only=False)
     selected.map = uids.UidMap(ranges)
@@ -77,7 +77,7 @@ def opened(*ranges: tuple[int, int]) -> Selected:
 
 
 def page(*came: int, gone: tuple[int, ...] = (), more: bool = False) -> Any:
-    """Messages that came, and UIDs that went, in pairs."""
+    """Build a page of changes from the added UIDs and the flat ranges of expunged UIDs."""
     return change_pb2.ListMailboxChangesResponse(
         changed=[change_pb2.MailboxChange(uid=uid, modseq=11) for uid in came],
         vanished_ranges=gone,
@@ -86,8 +86,8 @@ def page(*came: int, gone: tuple[int, ...] = (), more: bool = False) -> Any:
     )
 
 
-async def test_news_are_told_whole_or_again() -> None:
-    """A page that fails loses none of those before it."""
+async def test_a_failed_page_loses_no_changes() -> None:
+    """If reading a page of changes fails, the next read starts again from the first page."""
     selected = opened((1, 4))
     with pytest.raises(errors.NoLeaderError):
         await selected.news(Changing(page(5, more=True), errors.NoLeaderError()))
@@ -97,7 +97,7 @@ async def test_news_are_told_whole_or_again() -> None:
 
 
 @pytest.mark.parametrize("error", [errors.StateTooOldError(), errors.UidValidityMismatchError()])
-async def test_where_news_cannot_be_told_the_connection_ends(error: Exception) -> None:
-    """The client opens the mailbox anew, and misses no change of a flag."""
+async def test_the_connection_ends_if_changes_are_unavailable(error: Exception) -> None:
+    """An expired history or a new UIDVALIDITY causes BYE, so that the client resynchronizes."""
     with pytest.raises(ByeError):
         await opened((1, 4)).news(Changing(error))

@@ -17,7 +17,7 @@ async def test_subscription_belongs_to_the_name(talk: Talk) -> None:
 
 
 async def test_name_cannot_break_a_response(talk: Talk) -> None:
-    """A name with a line break is refused, since LSUB would echo it."""
+    """SUBSCRIBE rejects a name with a line break, because LSUB would echo it."""
     await talk.ok("UNSUBSCRIBE INBOX")
     await talk.ok("ENABLE UTF8=ACCEPT")
     assert (await talk("SUBSCRIBE {}", b"a\r\n* BYE"))[-1].startswith("NO [CANNOT]")

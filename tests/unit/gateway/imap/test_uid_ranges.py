@@ -8,7 +8,7 @@ from mailraft.gateway.imap.mailbox import uids
 
 
 def test_ranges_behave_like_sets() -> None:
-    """The algorithms for lists of similar and of very different lengths agree."""
+    """Range operations agree with set operations, for lists of similar and of different lengths."""
     generator = random.Random(1)
     for _ in range(300):
         one, other = (

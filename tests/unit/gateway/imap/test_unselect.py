@@ -8,7 +8,7 @@ MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
 async def test_unselect_expunges_nothing(talk: Talk) -> None:
-    """No mailbox is selected afterwards."""
+    """UNSELECT expunges no message, and leaves no mailbox selected."""
     await talk.append("INBOX", MAIL, flags="\\Deleted")
     await talk.ok("SELECT INBOX")
     assert await talk.ok("UNSELECT") == []

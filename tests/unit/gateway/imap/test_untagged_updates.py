@@ -1,4 +1,4 @@
-"""What a client is told of changes: when it opens a mailbox again, searches, or waits."""
+"""Tests of the untagged responses that report changes after SELECT, SEARCH, NOTIFY and IDLE."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
 
 async def told(talk: Talk, begin: str) -> str:
-    """The next answer that begins so."""
+    """Read responses until one starts with the given prefix, and return that response."""
     while not (line := await talk.line()).startswith(begin):
         assert line, "the connection ended"
     return line
 
 
-async def test_a_mailbox_that_is_opened_again_is_as_it_is(port: int, talk: Talk) -> None:
-    """Whatever the gateway remembers of it: also where as many came as went."""
+async def test_reselecting_a_mailbox_shows_its_current_state(port: int, talk: Talk) -> None:
+    """EXAMINE is accurate despite the cache, even if appends and expunges were equally many."""
     chance, last = random.Random(1), 0
     unseen: dict[int, bool] = {}
     async with connected(port) as other:
@@ -38,8 +38,8 @@ async def test_a_mailbox_that_is_opened_again_is_as_it_is(port: int, talk: Talk)
             assert await talk.ok("UID SEARCH ALL") == [" ".join(["* SEARCH", *map(str, unseen)])]
 
 
-async def test_a_change_of_flags_tells_what_others_did_before(port: int, talk: Talk) -> None:
-    """It does without asking for news only where there can be none."""
+async def test_store_reports_earlier_changes_of_other_sessions(port: int, talk: Talk) -> None:
+    """STORE skips reading the mailbox changes only when no other session can have made any."""
     await talk.append("INBOX", MAIL)
     await talk.ok("SELECT INBOX")
     assert await talk.ok("STORE 1 +FLAGS.SILENT (\\Seen)") == []
@@ -49,7 +49,7 @@ async def test_a_change_of_flags_tells_what_others_did_before(port: int, talk: T
 
 
 async def test_a_search_is_kept_up_to_date(talk: Talk) -> None:
-    """Until it is cancelled; what goes leaves it while it has its number (RFC 5267)."""
+    """An update context reports changes until it is cancelled, with REMOVEFROM before EXPUNGE."""
     await talk.append("INBOX", MAIL, MAIL, MAIL)
     await talk.ok("SELECT INBOX")
     talk.send("s SEARCH RETURN (UPDATE PARTIAL 2:9) UNSEEN\r\n")
@@ -63,8 +63,8 @@ async def test_a_search_is_kept_up_to_date(talk: Talk) -> None:
     assert await talk.ok("STORE 1 -FLAGS.SILENT (\\Seen)") == []
 
 
-async def test_news_of_any_mailbox_come_between_commands(port: int, talk: Talk) -> None:
-    """Those that were asked for (RFC 5465)."""
+async def test_notify_sends_events_between_commands(port: int, talk: Talk) -> None:
+    """NOTIFY sends the requested events of any mailbox between commands, and no others."""
     await talk.ok("SELECT INBOX")
     assert "BADEVENT" in (await talk("NOTIFY SET (personal (AnnotationChange))"))[-1]
     await talk.ok(
@@ -84,8 +84,10 @@ async def test_news_of_any_mailbox_come_between_commands(port: int, talk: Talk) 
     await talk.ok("NOTIFY NONE")
 
 
-async def test_who_leaves_does_not_end_the_news_for_another(port: int, talk: Talk) -> None:
-    """Both wait for one account, in one watch."""
+async def test_a_disconnect_does_not_end_the_updates_of_another_session(
+    port: int, talk: Talk
+) -> None:
+    """Two idle sessions share the watch of an account, which continues when one disconnects."""
     async with connected(port) as other:
         for each in (talk, other):
             await each.ok("SELECT INBOX")
@@ -96,9 +98,10 @@ async def test_who_leaves_does_not_end_the_news_for_another(port: int, talk: Tal
     await told(talk, "* 1 EXISTS")
 
 
-async def test_all_who_have_a_mailbox_open_know_the_same_keywords(port: int, talk: Talk) -> None:
-    """Also one that came and went between two commands."""
-    await talk.ok("APPEND INBOX {}  {}", MAIL, MAIL)  # with two blanks, as imapclient sends it
+async def test_all_sessions_of_a_mailbox_learn_the_same_keywords(port: int, talk: Talk) -> None:
+    """A session learns a keyword even if it was set and removed between two of its commands."""
+    # The command has two spaces between the literals, as imapclient sends it.
+    await talk.ok("APPEND INBOX {}  {}", MAIL, MAIL)
     await talk.ok("SELECT INBOX")
     async with connected(port) as other:
         await other.ok("SELECT INBOX")
