@@ -1,7 +1,7 @@
-"""Runs the controller where the meta group's leader is: asks nodes, plans, carries out.
+"""Runs the controller on the meta group's leader: poll the nodes, plan, and execute the plan.
 
-A controller that has lost its leadership without knowing does no harm: the meta group does not
-take its commands, and a change of members names the configuration version that it expects.
+A controller that has unknowingly lost its leadership is harmless. The meta group rejects its
+commands, and every membership change carries the configuration version that it expects.
 """
 
 from __future__ import annotations
@@ -42,14 +42,17 @@ TICK_S = 0.5
 REPORT_DEADLINE_S = 1.0
 ACTION_DEADLINE_S = 3.0
 PROPOSE_DEADLINE_S = 5.0
-LOOK_DEADLINE_S = 6.0  # the rest of a tick that carries something out, and a whole one
-BALANCE_TICKS = 4  # between two looks at who leads what
+LOOK_DEADLINE_S = 6.0  # The remainder of a tick that executes actions, plus one full tick.
+BALANCE_TICKS = 4  # The number of ticks between two checks of the leader balance.
 
 
 class Controller:
-    """One a node with a replica of the meta group; idle unless that leads. `run` until cancelled.
+    """The control loop of one node.
 
-    seen: what it knew last, for the API; None where this node does not lead the meta group.
+    It is idle unless the node leads the meta group.
+
+    `run` continues until it is cancelled. `observation` is the latest view of the cluster, for use
+    by the API; it is None if this node does not lead the meta group.
     """
 
     def __init__(
@@ -63,18 +66,20 @@ class Controller:
         self._maps, self._meta, self._now_s = maps, meta, now_s
         self._channels = Channels(credentials)
         self.seen: Observed | None = None
-        self._looks = 0  # begun
+        self._looks = 0  # The number of observations that have been started.
         self._looked = asyncio.Condition()
-        self._seen_in = 0  # the look that `seen` is from
+        self._seen_in = 0  # The number of the observation that is current.
         self._reports: dict[int, control_pb2.ReportResponse] = {}
         self._heard_s: dict[int, float] = {}
         self._term = 0
         self._ticks = 0
 
     async def look(self, *, deadline_s: float) -> Observed | None:
-        """As `seen`, of a look that began after the call: who joined before is in it.
+        """Wait for an observation that started after this call, so that it includes all earlier
+        changes.
 
-        None where that takes too long: then nobody leads here, or the meta group has no majority.
+        Returns None on timeout, which means that this node is not the leader or the meta group has
+        no quorum.
         """
         next_one = self._looks + 1
         wait_s = min(deadline_s - self._now_s(), LOOK_DEADLINE_S)
@@ -86,7 +91,7 @@ class Controller:
         return self.seen
 
     def stub(self, node: int) -> Any:
-        """Of a node's control service. Raises NodeNotFoundError."""
+        """Return a stub for a node's ControlService. Raises NodeNotFoundError."""
         peer = next((each for each in self._maps.peers() if each.node == node), None)
         if peer is None:
             raise errors.NodeNotFoundError(f"there is no node {node}")
@@ -106,24 +111,27 @@ class Controller:
                 try:
                     await self._tick()
                 except errors.MailraftError as error:
-                    log.info("the controller waits: %s", error.message)
+                    log.info("controller tick failed and will be retried: %s", error.message)
         finally:
             await self._channels.close()
 
     async def _tick(self) -> None:
         if self._term != self._meta.term:
-            # Nobody was silent for a new controller before it began to listen.
+            # A new controller must not count the time before it started as node downtime.
             self._term, self._reports = self._meta.term, {}
             self._heard_s.clear()
         self._looks += 1
         await self._ask_nodes()
-        # Decided after all that the nodes told: no job in it is over that they still work on.
+        # Read the meta state after polling the nodes, so that it is at least as new as their
+        # reports.
         view = await self._meta.read(deadline_s=self._now_s() + PROPOSE_DEADLINE_S)
         seen = self._look(view)
         if seen is None:
             first = meta_pb2.BootstrapMeta(map=self._maps.current())
             await self._propose(meta_pb2.MetaCommand(bootstrap=first))
-            log.info("the meta group takes over the map of epoch %d", first.map.epoch)
+            log.info(
+                "bootstrapped the meta group from the cluster map of epoch %d", first.map.epoch
+            )
             return
         async with self._looked:
             self.seen, self._seen_in = seen, self._looks
@@ -143,13 +151,13 @@ class Controller:
         try:
             report = await self._stub(peer).Report(request, timeout=REPORT_DEADLINE_S)
         except grpc.aio.AioRpcError as error:
-            log.debug("node %s does not report: %s", peer.name, error.code().name)
+            log.debug("no report from node %s: %s", peer.name, error.code().name)
             return
         if report.node_id == peer.node:
             self._reports[peer.node], self._heard_s[peer.node] = report, self._now_s()
 
     def _look(self, view: View) -> Observed | None:
-        """None before the bootstrap."""
+        """Combine the meta state with the nodes' reports. Returns None before the bootstrap."""
         head, current = state.head(view), state.cluster_map(view)
         if head is None or current is None:
             return None
@@ -170,9 +178,9 @@ class Controller:
                 case _:
                     await self._propose(command_of(action))
         except errors.MailraftError as error:
-            log.info("not now: %s: %s", _named(action), error.message)
+            log.info("action failed and will be replanned: %s: %s", _named(action), error.message)
         else:
-            log.info("done: %s", _named(action))
+            log.info("action completed: %s", _named(action))
 
     async def _ask_leader(self, action: Change | HandOver) -> None:
         stub = self.stub(action.node)
@@ -220,11 +228,14 @@ def _named(action: Action) -> str:
         case Record(shard) | RecordForced(shard):
             return f"record shard {shard.id} at version {shard.configuration_version}"
         case Change(_, group, version, voters, learners):
-            return f"change shard {group} from version {version}: {voters} and {learners}"
+            return (
+                f"change shard {group} from version {version} to voters {voters} and learners "
+                f"{learners}"
+            )
         case HandOver(node, group, to):
-            return f"hand shard {group} over from node {node} to {to:#x}"
+            return f"transfer the leadership of shard {group} from node {node} to replica {to:#x}"
         case Begin(spec, _):
-            return f"begin {' '.join(str(spec).split())}"
+            return f"start job {' '.join(str(spec).split())}"
         case Advance(job, _):
             return f"job {job.id}: {job.activity or job.state}"
         case SetState(node, wanted):

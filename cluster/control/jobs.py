@@ -1,4 +1,4 @@
-"""JobService: begin, look at, cancel and watch what outlasts a call."""
+"""Implements JobService, which starts, lists, cancels and watches long-running cluster jobs."""
 
 from __future__ import annotations
 
@@ -93,7 +93,8 @@ class Jobs:
         job = await self._job(request.job_id, call)
         known, said_s = request.known_version, self._now_s()
         if job.version <= known:
-            yield job_pb2.WatchJobResponse()  # it was heard: news may be long in coming
+            # Acknowledge the watch; the next change may take long.
+            yield job_pb2.WatchJobResponse()
         while True:
             if job.version > known:
                 known, said_s = job.version, self._now_s()
@@ -104,14 +105,18 @@ class Jobs:
             view = self._meta.local()
             record = state.job(view, request.job_id) if view is not None else None
             if not self._meta.leads or record is None:
-                raise errors.NoLeaderError("the meta group's leader has changed: watch it there")
+                raise errors.NoLeaderError(
+                    "the leader of the meta group has changed: watch the job on the new leader"
+                )
             job = record.job
             if self._now_s() - said_s > HEARTBEAT_S:
                 said_s = self._now_s()
                 yield job_pb2.WatchJobResponse()
 
     def placed(self, move: job_pb2.MoveSpec) -> job_pb2.MoveSpec:
-        """The move with a target: that of placement, where none is named."""
+        """Return the move with a destination node, chosen by the placement rules if it names
+        none.
+        """
         placed = job_pb2.MoveSpec()
         placed.CopyFrom(move)
         if placed.to_node_id or not placed.from_node_id:
@@ -119,7 +124,7 @@ class Jobs:
         self._meta.check_leads()
         seen = self._controller.seen
         if seen is None:
-            raise errors.NoLeaderError("the controller does not know the nodes yet: ask again")
+            raise errors.NoLeaderError("the controller has not polled the nodes yet: try again")
         for wanted in node_jobs.wanted_moves(seen, without={placed.from_node_id}):
             if (wanted.shard, wanted.remove) == (placed.shard, placed.from_node_id) and wanted.add:
                 placed.to_node_id = wanted.add

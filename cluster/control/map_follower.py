@@ -1,4 +1,6 @@
-"""Keeps a node's map up to date: from its own replica of the meta group, else from another node."""
+"""Keeps a node's cluster map current, from its own replica of the meta group and from other
+nodes.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +22,16 @@ from mailraft.wire.credentials import AnyCredentials, open_channel
 log = logging.getLogger(__name__)
 
 APPLIED_WAIT_S = 1.0
-HEARTBEAT_MAX_S = 30.0  # twice what WatchClusterMap promises
+HEARTBEAT_MAX_S = 30.0  # Twice the heartbeat interval of WatchClusterMap.
 RETRY_S = 0.5
-CATCH_UP_S = 1.0  # a start waits so long for nodes that do not answer
+CATCH_UP_S = 1.0  # How long startup waits for unresponsive nodes.
 
 
 class MapFollower:
-    """`run` until cancelled. ended: called once the map says that this node has left (None), or is
-    too old for the cluster.
+    """Follows the cluster map until `run` is cancelled.
+
+    `on_exit` is called with None when the map shows that this node was removed, or with a
+    TooOldError when this version does not support the cluster's feature level.
     """
 
     def __init__(
@@ -47,10 +51,12 @@ class MapFollower:
             both.create_task(self._others())
 
     async def catch_up(self) -> None:
-        """Once, before anything of this node serves: take the newest map that another node has.
+        """Install the newest map that any other node has.
 
-        This node may have been away for long: given up, with its replicas forced elsewhere. Who
-        does not answer at once is not waited for.
+        Call this once, before the node serves.
+
+        While this node was down, it may have been abandoned in a forced recovery. Nodes that do not
+        respond promptly are skipped.
         """
         others = [peer for peer in self._maps.peers() if peer.node != self._maps.node]
         maps = await asyncio.gather(*(self._map_of(peer) for peer in others))
@@ -82,13 +88,17 @@ class MapFollower:
                 await asyncio.sleep(APPLIED_WAIT_S)
 
     async def _others(self) -> None:
-        """Also with a replica of its own, which may be cut off from the rest of its group."""
+        """Watch another node's map.
+
+        This runs even if the node has its own meta replica, because that replica may be partitioned
+        from its group.
+        """
         while True:
             try:
                 await self._watch_one()
             except (grpc.aio.AioRpcError, TimeoutError) as error:
                 reason = error.details() if isinstance(error, grpc.aio.AioRpcError) else "silence"
-                log.debug("watching the map of another node ends: %s", reason)
+                log.debug("the watch of another node's cluster map ended: %s", reason)
             await asyncio.sleep(RETRY_S)
 
     async def _watch_one(self) -> None:
@@ -113,7 +123,7 @@ class MapFollower:
                     self._install(update.map)
 
     def _install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
-        """A map that tells leaders too is taken without: they are hints of that moment."""
+        """Install a map without its leader hints, which are only momentary."""
         bare = cluster_pb2.ClusterMap()
         bare.CopyFrom(cluster_map)
         for shard in bare.shards:
@@ -125,13 +135,13 @@ class MapFollower:
             and mine is not None
             and mine.state == cluster_pb2.NODE_STATE_REMOVED
         ):
-            log.warning("node %d has left the cluster", self._maps.node)
+            log.warning("node %d was removed from the cluster", self._maps.node)
             self._ended(None)
             return
         try:
             if self._maps.install(bare):
-                log.info("cluster map of epoch %d", bare.epoch)
+                log.info("installed the cluster map of epoch %d", bare.epoch)
         except TooOldError as error:
             self._ended(error)
         except MapFileError as error:
-            log.error("a map of another node is not taken: %s", error)  # noqa: TRY400 - no bug of ours
+            log.error("rejected a cluster map from another node: %s", error)  # noqa: TRY400 - no bug of ours

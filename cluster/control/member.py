@@ -1,4 +1,4 @@
-"""A storage node as a member of its cluster: the node, who follows the map, and the controller."""
+"""Combines a storage node with its map follower and controller into a cluster member."""
 
 from __future__ import annotations
 
@@ -19,22 +19,27 @@ from mailraft.node.server import NodeOptions, NodeServer
 
 
 class Member:
-    """Implements compose.Server. `failed` is done without a reason once the node has left."""
+    """A node as a compose.ManagedServer.
+
+    If the node is removed from the cluster, `failed` completes without an exception.
+    """
 
     def __init__(self, options: NodeOptions, maps: ClusterMaps) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._options, self._maps = options, maps
-        self._node: NodeServer | None = None  # until it has caught up with the map
+        self._node: NodeServer | None = None  # None until the map has caught up.
         self._tasks: list[asyncio.Task[None]] = []
 
     def checks(self) -> Mapping[str, str]:
-        return self._node.checks() if self._node is not None else {"serving": "it starts"}
+        return (
+            self._node.checks() if self._node is not None else {"serving": "the node is starting"}
+        )
 
     async def start(self) -> str:
         maps, credentials = self._maps, self._options.credentials
         follower = MapFollower(maps, credentials, now_s=now_s, ended=self._leave)
         await follower.catch_up()
-        if self.failed.done():  # it has left, or is too old: there is nothing to serve
+        if self.failed.done():  # The node was removed or is too old, so it must not serve.
             return self._options.listen_address
         node = self._node = NodeServer(
             options=self._options, maps=maps, meta=MetaStateMachine(), failed=self.failed
@@ -59,7 +64,9 @@ class Member:
         return task
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """A bug in one of them must not go unseen: the process ends with it."""
+        """Fail the process if a background task raised an exception, so that a bug cannot go
+        unnoticed.
+        """
         error = None if task.cancelled() else task.exception()
         if error is not None and not self.failed.done():
             self.failed.set_exception(error)

@@ -1,4 +1,4 @@
-"""The meta group as this node reaches it: propose a command, read the state."""
+"""This node's access to the meta group: proposing commands and reading its state."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ from mailraft.wire import errors, feature_levels
 
 
 class MetaGroup:
-    """meta: this node's replica of the meta group, None where it has none. stamp_ms: the time for a
-    command; raises NoLeaderError while this clock is off.
+    """Proposes commands to the meta group and reads its state, through this node's replica.
+
+    `meta` returns that replica, or None if the node has none. `stamp_ms` returns the timestamp for
+    a command, and raises NoLeaderError while this node's clock is skewed.
     """
 
     def __init__(
@@ -38,7 +40,7 @@ class MetaGroup:
         return replica is not None and not replica.stopped and replica.leadership.leading
 
     def check_leads(self) -> None:
-        """Raises NotLeaderError where it does not, with who may."""
+        """Raise NotLeaderError, with a leader hint, unless this node leads the meta group."""
         self._leader()
 
     @property
@@ -49,7 +51,10 @@ class MetaGroup:
     async def propose(
         self, command: meta_pb2.MetaCommand, *, deadline_s: float
     ) -> meta_pb2.MetaReply:
-        """Have a command decided. Raises what it is refused with, and NotLeaderError."""
+        """Commit a command and return its reply.
+
+        Raises NotLeaderError, or the command's rejection.
+        """
         replica = self._leader()
         self._check_level(command)
         command.time_ms = self._stamp_ms()
@@ -59,25 +64,30 @@ class MetaGroup:
     async def preview(
         self, command: meta_pb2.MetaCommand, *, deadline_s: float
     ) -> meta_pb2.MetaReply:
-        """What the command would answer now. Changes nothing."""
+        """Return the reply that the command would get now, without changing anything."""
         view = await self.read(deadline_s=deadline_s)
         self._check_level(command)
         command.time_ms = self._stamp_ms()
         return _accepted(machine.run(Transaction(view), command))
 
     async def read(self, *, deadline_s: float) -> View:
-        """The state with everything that was decided before; valid until the next await."""
+        """Return a linearizable view of the meta state. It is valid only until the next await."""
         replica = self._leader()
         point = await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=deadline_s)
         return point.view
 
     def local(self) -> View | None:
-        """The state as it is applied here, which may be old."""
+        """Return the locally applied state, which may be stale, or None without a running
+        replica.
+        """
         replica = self._meta()
         return None if replica is None or replica.stopped else replica.view
 
     async def wait_applied(self, *, deadline_s: float) -> bool:
-        """Wait for a change of the state here. False: none came, or there is no replica."""
+        """Wait for the local replica to apply an entry.
+
+        Returns False on timeout or without a replica.
+        """
         replica = self._meta()
         if replica is None or replica.stopped:
             return False
@@ -95,10 +105,12 @@ class MetaGroup:
             raise replica.not_leader()
         members = self._maps.current().meta.replicas
         if not members:
-            raise errors.UnimplementedError("this cluster has no meta group: its map is a file")
-        somebody = members[0].replica_id  # who knows better
+            raise errors.UnimplementedError(
+                "this cluster has no meta group, because its map is a static file"
+            )
+        somebody = members[0].replica_id  # Any member can redirect to the leader.
         raise errors.NotLeaderError(
-            "the meta group is on other nodes",
+            "this node has no replica of the meta group",
             detail=error_pb2.NotLeader(
                 shard=META_GROUP, leader_replica_id=somebody, leader_node_id=node_of(somebody)
             ),
@@ -106,7 +118,7 @@ class MetaGroup:
 
 
 def fingerprint(request: Message) -> bytes:
-    """Of what a caller asks for: all but request_id and validate_only."""
+    """Hash a request without its request_id and validate_only fields, to recognize retries."""
     asked = type(request)()
     asked.CopyFrom(request)
     for name in {"request_id", "validate_only"} & set(asked.DESCRIPTOR.fields_by_name):

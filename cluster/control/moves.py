@@ -1,8 +1,9 @@
-"""One replica from one node to another: the next step of a move, from what is the case now.
+"""Computes the next step of moving one replica to another node, from the observed state.
 
-learner added -> caught up -> votes -> old replica removed -> its rows gone. No step remembers the
-one before it: the configuration that the group's leader tells says where the move stands, so any
-controller can go on from there, and a step that is repeated is refused by its version.
+A move adds a learner, waits for it to catch up, promotes it, removes the old replica, and waits for
+its data to be deleted. The steps are stateless: the configuration that the group's leader reports
+shows how far the move is. Any controller can therefore resume it, and a repeated step is rejected
+because of its configuration version.
 """
 
 from __future__ import annotations
@@ -13,17 +14,18 @@ from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId, node_of
 from mailraft.v1 import cluster_pb2, job_pb2
 
-# As node.consensus.membership.PROMOTION_LAG_ENTRIES: a leader refuses to promote below it.
+# Equal to node.consensus.membership.PROMOTION_LAG_ENTRIES: a leader does not promote a learner that
+# lags by more.
 CAUGHT_UP_ENTRIES = 64
 _STEPS = 4
 
 
 def next_step(seen: Observed, record: meta_pb2.MetaJobRecord) -> Action | None:
-    """What to do now for a MOVE job; None: wait."""
+    """Return the next action for a move job, or None if the controller must wait."""
     group = record.job.spec.move.shard
     leader = seen.leader(group)
     if leader is None:
-        return _progress(record, record.job.progress.steps_done, "waits for a leader")
+        return _progress(record, record.job.progress.steps_done, "waiting for a leader")
     if not leader.configuration_committed:
         return None
     if record.job.state == job_pb2.JOB_STATE_CANCELLING and _can_cancel(record, leader):
@@ -35,30 +37,34 @@ def next_step(seen: Observed, record: meta_pb2.MetaJobRecord) -> Action | None:
 def _add(
     seen: Observed, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
 ) -> Action | None:
-    """Towards the new replica's vote; None: it has it, or there is nothing to tell meanwhile."""
+    """Return the next action toward making the new replica a voter.
+
+    Returns None if it already is one, or if there is nothing to do or record.
+    """
     new, (voters, learners) = record.new_replica_id, _members(leader)
     if new in voters:
         return None
     if _obsolete(seen, record):
-        return _cancel(record, leader, "its target takes no replicas")
+        return _cancel(record, leader, "the destination node no longer accepts replicas")
     if new not in learners:
         if any(node_of(each) == node_of(new) for each in learners):
-            return None  # left over there by another job: plan.py removes it
+            return None  # Another job left a learner there; plan.py removes it.
         return change(leader, voters, learners | {new})
     if _report_of(seen, leader.group, new).amnesic:
-        # For good: who begins again while it only learns cannot find out what it promised.
-        return cancelling(record.job, "the new replica lost what it had, and may never vote")
+        # This is permanent: a learner that restarts after losing its disk cannot find out what it
+        # had promised.
+        return cancelling(record.job, "the new replica lost its data and can never become a voter")
     if not is_current(seen, leader, new):
-        return _progress(record, 1, "the new replica catches up")
+        return _progress(record, 1, "the new replica is catching up")
     if not _have_majority(seen, leader, voters | {new}):
-        return _progress(record, 1, "waits until a majority of the voters is up to date")
+        return _progress(record, 1, "waiting for a majority of the voters to catch up")
     return change(leader, voters | {new}, learners - {new})
 
 
 def _remove(
     seen: Observed, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
 ) -> Action | None:
-    """Once the new replica votes: the old one out, and its rows gone."""
+    """Return the next action toward removing the old replica, once the new one is a voter."""
     old, (voters, learners) = record.old_replica_id, _members(leader)
     if record.new_replica_id and record.new_replica_id not in voters:
         return None
@@ -67,7 +73,7 @@ def _remove(
     if old in learners:
         return change(leader, voters, learners - {old})
     if _is_left_over(seen, record, leader):
-        return _progress(record, 3, "the old replica is removed")
+        return _progress(record, 3, "removing the old replica")
     return _finished(record, job_pb2.JOB_STATE_SUCCEEDED, "")
 
 
@@ -81,7 +87,7 @@ def _remove_voter(
     old = record.old_replica_id
     rest = voters - {old}
     if not _have_majority(seen, leader, rest):
-        return _progress(record, 2, "waits until a majority of the others is up to date")
+        return _progress(record, 2, "waiting for a majority of the remaining voters to catch up")
     if old == leader.replica_id:
         heir = max(
             (each for each in sorted(rest) if is_current(seen, leader, each)),
@@ -92,7 +98,7 @@ def _remove_voter(
 
 
 def _can_cancel(record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport) -> bool:
-    """Behind the promotion a move is faster finished than undone."""
+    """Return whether the move can still be undone. After the promotion, finishing it is faster."""
     return record.new_replica_id not in leader.configuration.voters or not record.new_replica_id
 
 
@@ -104,7 +110,9 @@ def _cancel(record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport, w
 
 
 def _obsolete(seen: Observed, record: meta_pb2.MetaJobRecord) -> bool:
-    """Whether the target left, is to leave, or is dead: another will be chosen."""
+    """Return whether the destination node is removed, inactive or dead, so that the move must be
+    cancelled.
+    """
     target = seen.node(node_of(record.new_replica_id))
     return target is None or target.state != cluster_pb2.NODE_STATE_ACTIVE or seen.dead(target.id)
 
@@ -112,7 +120,9 @@ def _obsolete(seen: Observed, record: meta_pb2.MetaJobRecord) -> bool:
 def _is_left_over(
     seen: Observed, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
 ) -> bool:
-    """Whether the map is behind, or the old replica still lies on a node that is not silent."""
+    """Return whether the map is outdated, or the old replica may still exist on a reachable
+    node.
+    """
     known = seen.group(leader.group)
     if known is None or known.configuration_version < leader.configuration.version:
         return True
@@ -126,8 +136,11 @@ def _is_left_over(
 
 
 def is_current(seen: Observed, leader: control_pb2.ReplicaReport, replica: ReplicaId) -> bool:
-    """Also behind a short log only once it has answered: it may not exist yet, and if it voted then
-    where another voter is lost, no majority could agree that it shall.
+    """Return whether a replica is reachable, healthy and caught up with its leader.
+
+    Even with a short log, it must have acknowledged an entry. Otherwise it might not exist yet, and
+    promoting it while another voter is down would leave the group without the quorum that is needed
+    to create it.
     """
     report = _report_of(seen, leader.group, replica)
     return (
@@ -139,7 +152,7 @@ def is_current(seen: Observed, leader: control_pb2.ReplicaReport, replica: Repli
 
 
 def _report_of(seen: Observed, group: GroupId, replica: ReplicaId) -> control_pb2.ReplicaReport:
-    """What a replica tells of itself; nothing, where it was not heard."""
+    """Return a replica's latest report, or an empty report if there is none."""
     report = seen.replica(node_of(replica), group)
     if report is None or report.replica_id != replica:
         return control_pb2.ReplicaReport()
@@ -149,7 +162,7 @@ def _report_of(seen: Observed, group: GroupId, replica: ReplicaId) -> control_pb
 def _have_majority(
     seen: Observed, leader: control_pb2.ReplicaReport, voters: set[ReplicaId]
 ) -> bool:
-    """Whether these could decide at once, if they were the voters."""
+    """Return whether these replicas would have an up-to-date majority if they were the voters."""
     return sum(is_current(seen, leader, each) for each in voters) > len(voters) // 2
 
 

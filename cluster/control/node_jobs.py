@@ -1,6 +1,6 @@
-"""Jobs about nodes and the whole placement: drain, decommission, rebalance, and replacing the dead.
+"""Plans the jobs that affect whole nodes: drain, decommission, rebalance, and replacing dead nodes.
 
-Each begins moves of single replicas (moves.py) as children, as many as there is room for.
+Jobs that relocate replicas start one child job per move (moves.py), up to the concurrency limit.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _DRAINS = (cluster_pb2.NODE_STATE_DRAINING, cluster_pb2.NODE_STATE_DRAINED)
 
 
 def next_steps(seen: Observed, record: meta_pb2.MetaJobRecord, room: int) -> Iterator[Action]:
-    """What to do now for a job that is no move; at most `room` moves are begun."""
+    """Yield the next actions for a job other than a move, starting at most `capacity` moves."""
     job = record.job
     match job.spec.WhichOneof("spec"):
         case "drain":
@@ -30,12 +30,15 @@ def next_steps(seen: Observed, record: meta_pb2.MetaJobRecord, room: int) -> Ite
             yield from _decommission(seen, job, room)
         case "rebalance":
             yield from _rebalance(seen, job, room)
-        case _:  # moves.py
+        case _:  # Moves are handled in moves.py.
             return
 
 
 def replacements(seen: Observed, room: int) -> Iterator[Begin]:
-    """Moves off nodes that were silent for too long. They may come back, and hold nothing then."""
+    """Yield the moves that replace the replicas of nodes that have been unreachable for too long.
+
+    Such a node may return later, but then holds no replicas.
+    """
     there = [node for node in seen.map.nodes if node.state != cluster_pb2.NODE_STATE_REMOVED]
     dead = {
         node.id
@@ -43,17 +46,18 @@ def replacements(seen: Observed, room: int) -> Iterator[Begin]:
         if node.state == cluster_pb2.NODE_STATE_ACTIVE and seen.dead(node.id)
     }
     if not dead or len(dead) > len(there) // 2:
-        return  # so many at once: it is we who hear nothing
+        return  # If most nodes look dead, the problem is more likely this node's network.
     if room > 0:
         wanted = [each for each in wanted_moves(seen, without=dead) if each.remove in dead]
         yield from _begin(seen, wanted, room, parent="")
 
 
 def wanted_moves(seen: Observed, *, without: set[int] | None = None) -> list[Move]:
-    """What placement would move now: the shards', and the meta group's as shard 0.
+    """Return the moves that the placement rules call for now, including the meta group as shard 0.
 
-    Silent nodes keep what they have and get nothing. No shard is left with fewer replicas than it
-    should have: what cannot be placed stays. Empty when the nodes cannot hold the replicas apart.
+    Unreachable nodes keep their replicas but receive no new ones. No shard is left with too few
+    replicas: a replica that cannot be placed elsewhere stays. The result is empty if the nodes
+    allow no valid placement.
     """
     nodes = [
         replace(Node.of(each), state=cluster_pb2.NODE_STATE_DRAINED)
@@ -84,14 +88,17 @@ def wanted_moves(seen: Observed, *, without: set[int] | None = None) -> list[Mov
 
 
 def _voting(shard: cluster_pb2.Shard) -> tuple[int, ...]:
-    """A learner may still be given up: it stands in for nobody."""
+    """Return the nodes of a shard's voters.
+
+    Learners are excluded, because their move may be cancelled.
+    """
     return tuple(
         each.node_id for each in shard.replicas if each.role == cluster_pb2.REPLICA_ROLE_VOTER
     )
 
 
 def spec_of(move: Move) -> job_pb2.JobSpec:
-    """A move as a job."""
+    """Build the job specification for a move."""
     return job_pb2.JobSpec(
         move=job_pb2.MoveSpec(
             shard=move.shard, from_node_id=move.remove or 0, to_node_id=move.add or 0
@@ -100,7 +107,9 @@ def spec_of(move: Move) -> job_pb2.JobSpec:
 
 
 def _drain(seen: Observed, job: job_pb2.Job) -> Iterator[Action]:
-    """plan.py hands the leaders over, for as long as the node is draining or drained."""
+    """Track the progress of a drain job. plan.py transfers the leaderships while the node is
+    draining or drained.
+    """
     node = seen.node(job.spec.drain.node_id)
     if node is None or node.state not in _DRAINS:
         yield finished(job, job_pb2.JOB_STATE_CANCELLED)
@@ -118,7 +127,7 @@ def _drain(seen: Observed, job: job_pb2.Job) -> Iterator[Action]:
         return
     total = max(job.progress.steps_total, len(led))
     stuck = not all(_may_be_led_elsewhere(seen, group) for group in led)
-    activity = "waits for other nodes that may lead" if stuck else "hands leaders over"
+    activity = "waiting for other nodes that can lead" if stuck else "transferring leaderships"
     yield from _news(job, total - len(led), total, activity)
 
 
@@ -134,7 +143,7 @@ def _decommission(seen: Observed, job: job_pb2.Job, room: int) -> Iterator[Actio
         yield finished(job, job_pb2.JOB_STATE_SUCCEEDED)
         return
     if node.state != cluster_pb2.NODE_STATE_DECOMMISSIONING:
-        yield finished(job, job_pb2.JOB_STATE_CANCELLED)  # it was told to stay
+        yield finished(job, job_pb2.JOB_STATE_CANCELLED)  # The node was reactivated.
         return
     if job.state == job_pb2.JOB_STATE_CANCELLING:
         yield SetState(node.id, cluster_pb2.NODE_STATE_ACTIVE)
@@ -153,13 +162,16 @@ def _decommission(seen: Observed, job: job_pb2.Job, room: int) -> Iterator[Actio
     wanted = [each for each in wanted_moves(seen) if each.remove == node.id] if room > 0 else []
     stuck = room > 0 and not wanted and not seen.moving
     total = max(job.progress.steps_total, len(held))
-    activity = "waits for nodes that can take its replicas" if stuck else "moves replicas"
+    activity = "waiting for nodes that can accept its replicas" if stuck else "moving replicas"
     yield from _news(job, total - len(held), total, activity)
     yield from _begin(seen, wanted, room, parent=job.id)
 
 
 def _rebalance(seen: Observed, job: job_pb2.Job, room: int) -> Iterator[Action]:
-    """What is wanted is found anew each time, since nodes come and go while it runs."""
+    """Yield the next actions of a rebalance.
+
+    The moves are recomputed each time, because nodes may join or leave while it runs.
+    """
     if job.state == job_pb2.JOB_STATE_CANCELLING:
         yield finished(job, job_pb2.JOB_STATE_CANCELLED)
         return
@@ -175,7 +187,7 @@ def _rebalance(seen: Observed, job: job_pb2.Job, room: int) -> Iterator[Action]:
         yield finished(job, job_pb2.JOB_STATE_SUCCEEDED)
         return
     total = max(job.progress.steps_total, left)
-    yield from _news(job, total - left, total, "moves replicas")
+    yield from _news(job, total - left, total, "moving replicas")
     yield from _begin(seen, wanted, room, parent=job.id)
 
 
@@ -186,7 +198,7 @@ def _news(job: job_pb2.Job, done: int, total: int, activity: str) -> Iterator[Ad
 
 
 def _begin(seen: Observed, wanted: list[Move], room: int, *, parent: str) -> Iterator[Begin]:
-    """As many of the moves as there is room for, one of a shard."""
+    """Start up to `capacity` of the moves, with at most one running per shard."""
     busy = {each.job.spec.move.shard for each in seen.moving}
     for move in wanted:
         if room <= 0:

@@ -1,4 +1,4 @@
-"""What a controller sees at one moment, and the actions that it can take. Immutable values."""
+"""The immutable inputs and outputs of planning: an observation of the cluster, and actions."""
 
 from __future__ import annotations
 
@@ -10,33 +10,34 @@ from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
-# Reports come twice a second; one that is so old says nothing about now.
+# Nodes report twice a second, so a node whose last report is this old counts as unreachable.
 HEARD_LATELY_S = 3.0
-# The median of the latest flushes: hundred times what it is on a healthy disk.
+# The median flush time above which a disk counts as slow: about 100 times that of a healthy disk.
 FLUSH_SLOW_MS = 250
 
 
-@dataclass(frozen=True)  # without slots: it remembers what is looked up often
+@dataclass(frozen=True)  # No slots, because cached_property needs a __dict__.
 class Observed:
-    """The meta group's state, and how the nodes say they do.
+    """The controller's view of the cluster: the meta group's state and the nodes' reports.
 
-    reports: the latest of each node that was heard at all; silent_s: how long ago, by node.
+    `reports` holds the latest report of each node that has ever responded. `report_age_s` holds the
+    seconds since each node last responded.
     """
 
     map: cluster_pb2.ClusterMap
     settings: admin_pb2.Settings
-    jobs: Sequence[meta_pb2.MetaJobRecord]  # not finished, oldest first
+    jobs: Sequence[meta_pb2.MetaJobRecord]  # Unfinished jobs, oldest first.
     reports: Mapping[int, control_pb2.ReportResponse]
     silent_s: Mapping[int, float]
 
     @cached_property
     def groups(self) -> list[cluster_pb2.Shard]:
-        """The meta group, then the shards."""
+        """All Raft groups: the meta group first, then the mail shards."""
         return [self.map.meta, *self.map.shards]
 
     @cached_property
     def moving(self) -> list[meta_pb2.MetaJobRecord]:
-        """Open jobs that move a replica."""
+        """The unfinished jobs that move a replica."""
         return [each for each in self.jobs if each.job.spec.HasField("move")]
 
     def group(self, number: GroupId) -> cluster_pb2.Shard | None:
@@ -46,34 +47,43 @@ class Observed:
         return next((each for each in self.map.nodes if each.id == number), None)
 
     def heard(self, number: int) -> bool:
-        """Whether it is up, for all we know: it told so lately."""
+        """Return whether the node has reported recently."""
         return number in self.reports and not self.silent(number)
 
     def silent(self, number: int) -> bool:
-        """Whether it is down, for all we know: neither, while we have not asked for long enough."""
+        """Return whether the node has failed to report for a while.
+
+        Just after the controller starts, a node may be neither reachable nor unreachable.
+        """
         return self.silent_s.get(number, 0.0) >= HEARD_LATELY_S
 
     def slow_disk(self, number: int) -> bool:
-        """Whether it can serve, but should lead nothing."""
+        """Return whether the node's disk is so slow that it should not lead any shard."""
         report = self.reports.get(number)
         return report is not None and report.flush_ms > FLUSH_SLOW_MS
 
     def dead(self, number: int) -> bool:
-        """Whether it has been silent for so long that its replicas are placed anew."""
+        """Return whether the node has been unreachable for so long that its replicas are
+        replaced.
+        """
         after_s = self.settings.replace_after_ms / 1000
         return bool(after_s) and self.silent_s.get(number, 0.0) > after_s
 
     def leader(self, group: GroupId) -> control_pb2.ReplicaReport | None:
-        """What the leader of a group tells; None: nobody leads, as far as was heard lately."""
+        """Return the report of a group's leader, or None if no reachable node reports leading
+        it.
+        """
         return self._leaders.get(group)
 
     def settled(self, group: GroupId) -> control_pb2.ReplicaReport | None:
-        """As `leader`, while no change of the group's members is under way."""
+        """Return the report of a group's leader, or None if it has none or is changing its
+        membership.
+        """
         leader = self.leader(group)
         return leader if leader is not None and leader.configuration_committed else None
 
     def replica(self, node: int, group: GroupId) -> control_pb2.ReplicaReport | None:
-        """What a node tells of its replica of a group."""
+        """Return a node's report about its replica of a group, if there is one."""
         return self._replicas.get((node, group))
 
     @cached_property
@@ -104,21 +114,23 @@ class Observed:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """Put the configuration that is in force into the map."""
+    """The action of recording a group's current configuration in the cluster map."""
 
     shard: cluster_pb2.Shard
 
 
 @dataclass(frozen=True, slots=True)
 class RecordForced:
-    """The same, where what the map says may not be the newest that was decided."""
+    """The action of recording the meta group's configuration after a forced recovery, when the map
+    may have lost recent changes.
+    """
 
     shard: cluster_pb2.Shard
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """Ask a group's leader to change its members."""
+    """The action of asking a group's leader to change its membership."""
 
     node: int
     group: GroupId
@@ -129,7 +141,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
-    """Ask a group's leader to let another replica lead."""
+    """The action of asking a group's leader to transfer its leadership to another replica."""
 
     node: int
     group: GroupId
@@ -144,9 +156,9 @@ class Begin:
 
 @dataclass(frozen=True, slots=True)
 class Advance:
-    """Record what became of a job."""
+    """The action of recording a job's progress or outcome."""
 
-    job: job_pb2.Job  # as it should be
+    job: job_pb2.Job  # The new state of the job.
     expected_version: int
 
 
@@ -158,7 +170,7 @@ class SetState:
 
 @dataclass(frozen=True, slots=True)
 class Describe:
-    """Put what a node tells of itself into the map."""
+    """The action of recording a node's reported version and address in the cluster map."""
 
     node: int
     version: str
@@ -170,7 +182,7 @@ Action = Record | RecordForced | Change | HandOver | Begin | Advance | SetState 
 
 @dataclass(slots=True)
 class Plan:
-    """Actions in the order in which they were found; none depends on another of the same plan."""
+    """The actions of one planning round, in the order found. They are independent of each other."""
 
     actions: list[Action] = field(default_factory=list)
 

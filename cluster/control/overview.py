@@ -1,4 +1,4 @@
-"""The status of a cluster, from what its controller sees: for GetClusterStatus. Pure."""
+"""Computes the GetClusterStatus response, including alarms, from the controller's observation."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import nearly_full
 from mailraft.v1 import admin_pb2, cluster_pb2
 
-# Long before a leader stops to stamp (node.clocks.SKEW_MS_MAX).
+# This warns long before a leader stops accepting writes because of clock skew (SKEW_MS_MAX).
 CLOCK_OFF_MS_MAX = 10_000
-# The worst turn of a loop: hundred times what it is on a healthy node.
+# The event loop lag that raises an alarm: about 100 times that of a healthy node.
 LOOP_LATE_MS = 1_000
 SHARDS_NAMED_MAX = 5
-# By group and replica id: another life of a replica may still lie on the same node.
+# Keyed by group and replica ID, because a node may still hold an earlier incarnation of a replica.
 Reports = Mapping[tuple[int, int], control_pb2.ReplicaReport]
 _LIVE = (cluster_pb2.REPLICA_STATE_LEADING, cluster_pb2.REPLICA_STATE_FOLLOWING)
 _WARNING, _CRITICAL = admin_pb2.ALARM_SEVERITY_WARNING, admin_pb2.ALARM_SEVERITY_CRITICAL
 
 
 def overview(seen: Observed) -> admin_pb2.GetClusterStatusResponse:
-    """Nodes, shards, and what is wrong with them."""
+    """Return the status of all nodes and shards, and the active alarms."""
     replicas = {
         (each.group, each.replica_id): each
         for report in seen.reports.values()
@@ -35,7 +35,7 @@ def overview(seen: Observed) -> admin_pb2.GetClusterStatusResponse:
     }
     hosts = len({node.host_key for node in map(Node.of, seen.map.nodes) if node.holds})
     shards = [_shard(seen, group, replicas, hosts) for group in seen.groups]
-    # The meta group's replicas are not counted: these are figures about mail.
+    # The per-node counts are about mail, so they exclude the meta group.
     mail = [each.shard for each in shards if each.shard.id != META_GROUP]
     held = Counter(each.node_id for shard in mail for each in shard.replicas)
     led = Counter(shard.leader.node_id for shard in mail)
@@ -97,14 +97,15 @@ def _shard(
             durable_index=durable.get(replica.replica_id, 0),
             heard_age_ms=int(seen.silent_s.get(replica.node_id, 0.0) * 1000),
         )
-        if report is not None:  # each counts for itself, and a new one has not yet
+        # Each replica measures its own size, and a new one may not have yet.
+        if report is not None:
             status.size_bytes = max(status.size_bytes, report.size_bytes)
         if replica.role != cluster_pb2.REPLICA_ROLE_LEARNER:
             voters += 1
             live += state in _LIVE
     status.available = leader is not None and live > voters // 2
     wanted = META_REPLICATION if group.id == META_GROUP else seen.settings.replicas_per_shard
-    status.under_replicated = live < max(1, min(wanted, hosts))  # no two of them on one host
+    status.under_replicated = live < max(1, min(wanted, hosts))  # A host holds at most one replica.
     return status
 
 
@@ -132,13 +133,13 @@ def _alarms(seen: Observed, shards: Iterable[cluster_pb2.ShardStatus]) -> Iterat
         "no-leader",
         _CRITICAL,
         [each.shard.id for each in shards if not each.available],
-        "lack a leader with a majority",
+        "have no leader with a quorum",
     )
     yield from _about_shards(
         "under-replicated",
         _WARNING,
         [each.shard.id for each in shards if each.under_replicated],
-        "lack live replicas",
+        "have too few live replicas",
     )
     differing = {
         (each.group, replica)
@@ -172,42 +173,46 @@ def _about_node(
         )
 
     if not seen.heard(node.id):
-        yield alarm("node-silent", f"was not heard for {seen.silent_s.get(node.id, 0.0):.0f} s")
+        yield alarm("node-silent", f"has not responded for {seen.silent_s.get(node.id, 0.0):.0f} s")
         return
     report = seen.reports.get(node.id)
     if report is None:
         return
     if report.feature_level < enabled(seen):
-        knows = f"{report.version}, which understands feature level {report.feature_level}"
-        yield alarm("node-too-old", f"runs {knows}: at {enabled(seen)} the others refuse it")
+        knows = f"{report.version}, which supports feature level {report.feature_level}"
+        yield alarm(
+            "node-too-old", f"runs {knows}: at level {enabled(seen)} the other nodes reject it"
+        )
     for kind, message, shards in _about_data(report, differing):
         yield alarm(kind, message, shards)
     usage = DiskUsage(report.disk_total_bytes, report.disk_free_bytes)
     if report.disk_full:
-        yield alarm("disk-full", "has a full disk: it takes no new mail, only deletes")
+        yield alarm("disk-full", "has a full disk: it rejects new mail and accepts only deletions")
     elif nearly_full(usage):
         yield alarm("disk-nearly-full", f"has {usage.used_ratio:.0%} of its disk used")
     if seen.slow_disk(node.id):
         yield alarm("disk-slow", f"has a slow disk: a flush takes {report.flush_ms} ms")
     if report.loop_lag_ms > LOOP_LATE_MS:
-        yield alarm("node-slow", f"is slow: calls wait up to {report.loop_lag_ms} ms for a turn")
+        yield alarm("node-slow", f"is slow: its event loop lags by up to {report.loop_lag_ms} ms")
     if abs(report.clock_ahead_ms) > CLOCK_OFF_MS_MAX:
-        yield alarm("clock-off", f"has its clock {report.clock_ahead_ms / 1000:+.0f} s off")
+        yield alarm(
+            "clock-off", f"has a clock that is off by {report.clock_ahead_ms / 1000:+.0f} s"
+        )
 
 
 def _about_data(
     report: control_pb2.ReportResponse, differing: set[tuple[int, int]]
 ) -> Iterator[tuple[str, str, list[int]]]:
-    """What is wrong with what a node stores: kind, message, shards."""
+    """Yield the (kind, message, shards) of each alarm about the data that a node stores."""
     if report.damage:
-        yield "damaged", f"has damaged data that nobody else has: {report.damage}", []
+        yield "damaged", f"has damaged data of which there is no other copy: {report.damage}", []
     if report.repairing:
         fetching = _groups(report, lambda each: each.fetching)
-        text = f"fetches {len(fetching)} replicas again from its peers: {report.repairing}"
+        text = f"is fetching {len(fetching)} replicas again from its peers: {report.repairing}"
         yield "repairing", text, fetching
     if report.kept_copies:
-        text = f"keeps {len(report.kept_copies)} copies from before shards were recovered"
-        yield "copies-kept", f"{text}: mailraft unsafe drop-copies, once nothing is missed", []
+        text = f"keeps {len(report.kept_copies)} copies from before a forced recovery"
+        yield "copies-kept", f"{text}: run mailraft unsafe drop-copies once no mail is missing", []
     stopped = _groups(report, lambda each: each.stopped)
     if stopped:
         yield "replica-stopped", f"has stopped its replicas of {_named(stopped)}", stopped
@@ -215,7 +220,7 @@ def _about_data(
         report, lambda each: (each.group, each.replica_id) in differing and not each.stopped
     )
     if differs:
-        yield "replica-differs", f"has another state than its peers in {_named(differs)}", differs
+        yield "replica-differs", f"has diverged from its peers in {_named(differs)}", differs
 
 
 def _groups(
@@ -225,7 +230,7 @@ def _groups(
 
 
 def _named(shards: list[int]) -> str:
-    """Not all of thousands."""
+    """Format a list of shards for an alarm message, naming only the first few."""
     first = shards[:SHARDS_NAMED_MAX]
     named = " ".join("meta" if each == META_GROUP else f"s{each}" for each in first)
     more = len(shards) - SHARDS_NAMED_MAX

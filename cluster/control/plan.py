@@ -1,7 +1,8 @@
-"""What the controller does next: pure, and the same for any controller that sees the same.
+"""Plans the controller's next actions as a pure function of its observation.
 
-Records what groups say of their members, brings open jobs a step further, lets drained nodes lead
-nothing, spreads leaders, replaces nodes that were silent for too long, removes what no job wants.
+A plan records the groups' memberships, advances unfinished jobs, moves leaderships off drained
+nodes, balances leaders, replaces nodes that have been unreachable for too long, and removes
+learners that no job needs.
 """
 
 from __future__ import annotations
@@ -29,14 +30,16 @@ from mailraft.node.peers.clocks import SKEW_MS_MAX
 from mailraft.v1 import cluster_pb2
 
 HAND_OVERS_PER_PLAN = 4
-# A move copies a shard: while callers wait on an event loop for so long, no other begins.
+# A move copies a whole shard, so no further move starts while an event loop lags by this much.
 BUSY_LAG_MS = 250
 
 
 def plan(seen: Observed, *, balance: bool = True) -> list[Action]:
-    """What can be done now. Nothing here depends on what was planned before.
+    """Return the actions that can be taken now.
 
-    balance: also look who should lead what, which walks over all shards.
+    The result does not depend on earlier plans.
+
+    With `balance`, leaders are balanced too, which requires a pass over all shards.
     """
     made = Plan()
     for group in seen.groups:
@@ -60,7 +63,7 @@ def plan(seen: Observed, *, balance: bool = True) -> list[Action]:
 
 
 def room_for_moves(seen: Observed) -> int:
-    """How many more moves may begin now. None while anybody is kept waiting by those there are."""
+    """Return how many more moves may start now. This is 0 while running moves overload a node."""
     lags_ms = [each.loop_lag_ms for node, each in seen.reports.items() if seen.heard(node)]
     if seen.moving and max(lags_ms, default=0) > BUSY_LAG_MS:
         return 0
@@ -68,7 +71,9 @@ def room_for_moves(seen: Observed) -> int:
 
 
 def _record(seen: Observed, known: cluster_pb2.Shard) -> Record | RecordForced | None:
-    """Members that are in force and committed, and newer than what the map says."""
+    """Return an action that records a group's committed membership if it is newer than the
+    map's.
+    """
     leader = seen.settled(known.id)
     if leader is None or leader.configuration.version <= known.configuration_version:
         return None
@@ -98,7 +103,10 @@ def _descriptions(seen: Observed) -> Iterator[Describe]:
 
 
 def _left_over(seen: Observed) -> Iterator[Change]:
-    """Learners that no open job wants: a controller acted on a job that was over."""
+    """Yield the removals of learners that no unfinished job needs.
+
+    Such learners remain if a controller acted on a job that had already ended.
+    """
     wanted = {record.new_replica_id for record in seen.moving}
     for group in seen.groups:
         leader = seen.settled(group.id)
@@ -111,7 +119,9 @@ def _left_over(seen: Observed) -> Iterator[Change]:
 
 
 def _leaders(seen: Observed) -> list[HandOver]:
-    """Who should lead instead: of the meta group anybody on an active node, of shards evenly."""
+    """Plan leadership transfers that balance the shard leaders and put the meta leader on an active
+    node.
+    """
     leading: dict[int, control_pb2.ReplicaReport] = {}
     for group in seen.groups:
         leader = seen.settled(group.id)
@@ -151,7 +161,7 @@ def _leaders(seen: Observed) -> list[HandOver]:
 
 
 def _other_voters(seen: Observed, leader: control_pb2.ReplicaReport) -> list[int]:
-    """Nodes of the other voters that could take over at once, and are there to stay."""
+    """Return the nodes of the other voters that are caught up and are not being moved away."""
     going = {each.old_replica_id for each in seen.moving}
     return [
         node_of(each.replica_id)

@@ -1,4 +1,4 @@
-"""Records how far a job is, or how it ended; nothing where that is recorded already."""
+"""Builds the actions that record a job's progress or outcome."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from mailraft.v1 import job_pb2
 
 
 def advanced(job: job_pb2.Job, done: int, total: int, activity: str) -> Advance | None:
-    """That a job runs and stands there; None where it says so already."""
+    """Return an action that marks a job as running at the given step, or None if that is
+    recorded.
+    """
     at = job.progress
     says = (at.steps_done, at.steps_total, job.activity)
     if job.state != job_pb2.JOB_STATE_PENDING and says == (done, total, activity):
@@ -22,7 +24,7 @@ def advanced(job: job_pb2.Job, done: int, total: int, activity: str) -> Advance 
 
 
 def cancelling(job: job_pb2.Job, why: str) -> Advance:
-    """That a job is given up, and brings the running step to an end."""
+    """Return an action that marks a job as cancelling, so that its current step is wound down."""
     changed = job_pb2.Job()
     changed.CopyFrom(job)
     changed.state, changed.activity = job_pb2.JOB_STATE_CANCELLING, why
@@ -32,7 +34,10 @@ def cancelling(job: job_pb2.Job, why: str) -> Advance:
 def finished(
     job: job_pb2.Job, state: job_pb2.JobState.ValueType, activity: str = "", *, total: int = 0
 ) -> Advance:
-    """How a job has ended. total: its steps, where it may end before it told them."""
+    """Return an action that records a job's final state.
+
+    `total` gives its number of steps in case it ends before it has reported any.
+    """
     changed = job_pb2.Job()
     changed.CopyFrom(job)
     changed.state, changed.activity = state, activity

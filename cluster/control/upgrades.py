@@ -1,4 +1,4 @@
-"""Whether a feature level can be enabled now, by what the nodes report. Pure."""
+"""Decides from the nodes' reports whether a feature level can be enabled."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from mailraft.wire import errors, feature_levels
 
 
 def enabled(seen: Observed) -> int:
-    """The feature level that is in force."""
+    """Return the feature level that is enabled in the cluster."""
     return seen.map.feature_level or feature_levels.FIRST
 
 
 def level_to_enable(seen: Observed, asked: int) -> int:
-    """The level that may be enabled: `asked`, or the highest that every node understands (0).
+    """Return the feature level to enable: `requested`, or if that is 0, the highest that all nodes
+    support.
 
-    The one in force where there is nothing to raise. Every node counts that has not left, and so
-    every replica of the meta group.
-
-    Raises QuorumUnavailableError: a node is silent, FeatureNotEnabledError: one is too old.
+    Returns the current level if there is nothing to raise. All nodes that were not removed must
+    support the level, which includes every replica of the meta group. Raises QuorumUnavailableError
+    if a node is unreachable, and FeatureNotEnabledError if one is too old.
     """
     now = enabled(seen)
     if asked and asked <= now:
@@ -29,19 +29,20 @@ def level_to_enable(seen: Observed, asked: int) -> int:
     silent = [each.name for each in there if not seen.heard(each.id)]
     if silent:
         raise errors.QuorumUnavailableError(
-            f"{_listed(silent)} cannot be asked what it understands: every node has to tell, or to "
-            "leave the cluster"
+            f"{_listed(silent)} is unreachable: every node must report its feature level or "
+            "be removed from the cluster"
         )
     levels = [(each, seen.reports[each.id].feature_level) for each in there]
     common = min(level for _, level in levels)
-    # Asked for none, and nothing to raise: who is in the way of what this version has.
+    # If no level was requested and none can be raised, report the nodes that block this version's
+    # level.
     wanted = asked or max(common, now)
     if not asked and wanted == now:
         wanted = max(now, feature_levels.LEVEL)
     _check_old(levels, wanted, seen)
     if wanted > feature_levels.LEVEL:
         raise errors.FeatureNotEnabledError(
-            f"the node that leads the meta group understands feature level {feature_levels.LEVEL}"
+            f"the leader of the meta group supports only feature level {feature_levels.LEVEL}"
         )
     return wanted
 

@@ -1,7 +1,8 @@
-"""Finds and rewrites the alias targets that name an account.
+"""Finds and rewrites the alias targets that refer to an account.
 
-A target is only a name, and aliases live in other shards than the account. So the commands that
-rename, delete or create an account have to look at all aliases and forwarding addresses.
+A target is only a name, and an alias may be stored in a different shard than the account. The
+commands that rename, delete or create an account must therefore scan all aliases and forwarding
+addresses.
 """
 
 from __future__ import annotations
@@ -38,11 +39,13 @@ class AliasChange(NamedTuple):
 
     @property
     def targets(self) -> list[str]:
-        """The targets after the change."""
+        """The alias's targets after the change."""
         return self._replace_in(self.holder.targets)
 
     async def apply(self, client: AsyncClient) -> None:
-        """Read the alias again and write it, so that targets added in the meantime are kept."""
+        """Apply the change to a fresh read of the alias, so that targets added in the meantime are
+        kept.
+        """
         name = self.holder.name
         try:
             if self.holder.is_account:
@@ -68,10 +71,10 @@ class AliasChange(NamedTuple):
 
 
 class AliasReferences:
-    """A snapshot of all targets, indexed by their user part.
+    """A snapshot of all alias targets and forwarding addresses, indexed by their local part.
 
-    Only gateways know in which domains `user@domain` is the account `user`. Here a domain counts as
-    local if the caller names it, or if it occurs in the name of an alias or an account.
+    Only gateways know in which domains `user@domain` maps to the account `user`. Here a domain
+    counts as local if the caller names it, or if it occurs in the name of an alias or an account.
     """
 
     def __init__(self, client: AsyncClient, entries: Sequence[Entry], domains: Iterable[str]):
@@ -115,7 +118,9 @@ class AliasReferences:
         return await self.find(account_id)
 
     async def find_ambiguous(self, account_id: str) -> list[Reference]:
-        """Return the targets that name the account only if their domain is local to a gateway."""
+        """Return the targets that refer to the account only if a gateway treats their domain as
+        local.
+        """
         if Address.parse(account_id).domain:
             return []
         return [
@@ -125,7 +130,9 @@ class AliasReferences:
         ]
 
     async def plan_rename(self, old: str, new: str) -> list[AliasChange]:
-        """Return the changes that make the targets follow an account and keep their extensions."""
+        """Return the changes that point targets at the renamed account, keeping their address
+        extensions.
+        """
         changes: defaultdict[Entry, dict[str, str]] = defaultdict(dict)
         for holder, target, extension in await self.find(old):
             tagged = Address.parse(new).with_extension(extension).unquoted()
@@ -133,7 +140,9 @@ class AliasReferences:
         return [AliasChange(*each) for each in changes.items()]
 
     async def plan_deletion(self, account_id: str) -> list[AliasChange]:
-        """Return the changes that remove an account, and then each alias that becomes empty."""
+        """Return the changes that remove an account from all aliases, and each alias that becomes
+        empty from the others.
+        """
         changes: defaultdict[Entry, dict[str, str]] = defaultdict(dict)
         removed = [account_id]
         for name in removed:  # The list grows in the loop.
@@ -144,7 +153,7 @@ class AliasReferences:
         return [AliasChange(*each) for each in changes.items() if each[0].name != account_id]
 
     async def _resolve(self, reference: Reference) -> Entry | None:
-        """Look a target up in the way that a gateway does."""
+        """Resolve an alias target in the same way as a gateway."""
         address = Address.parse(reference.target)
         entry = await self._directory.find(address)
         if entry is None and not address.domain:

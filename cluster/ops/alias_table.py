@@ -20,7 +20,7 @@ from mailraft.wire import errors, limits
 
 
 class InvalidAliasError(ClusterError):
-    """Mail for the alias could not be delivered."""
+    """An alias was rejected because mail for it could not be delivered."""
 
     exit_code = ExitCode.USAGE
     reason = "BAD_ALIAS"
@@ -29,9 +29,9 @@ class InvalidAliasError(ClusterError):
 async def set_alias(
     client: AsyncClient, name: str, targets: Sequence[str], *, force: bool = False
 ) -> str:
-    """Create or replace an alias, and return its name, which keeps an existing spelling.
+    """Create or replace an alias and return its name, in the existing spelling if there is one.
 
-    Raises InvalidAliasError, and AccountExistsError if the alias would hide an account's only name.
+    Raises InvalidAliasError, or AccountExistsError if the alias would shadow an account.
     """
     _check_syntax(name, targets)
     domain = Address.parse(name).domain
@@ -104,11 +104,12 @@ def _check_syntax(name: str, targets: Sequence[str]) -> None:
             address.quoted()
         except ValueError as error:
             raise InvalidAliasError(
-                f"{text!r} is not a valid address: {error}", "give each address as one argument"
+                f"{text!r} is not a valid address: {error}",
+                "pass each address as a separate argument",
             ) from None
         if address.domain and "@" in address.local_part and not text.startswith('"'):
             raise InvalidAliasError(
-                f"{text!r} contains more than one @", "give each address as one argument"
+                f"{text!r} contains more than one @", "pass each address as a separate argument"
             )
     domain_bytes = len(Address.parse(name).domain.encode()) + 1
     size = sum(len(each.encode()) + 2 + (0 if "@" in each else domain_bytes) for each in targets)

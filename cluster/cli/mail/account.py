@@ -1,4 +1,4 @@
-"""mailraft account, mailraft locate: accounts with their quotas, and where they are."""
+"""The `mailraft account` and `mailraft locate` commands, which manage and locate accounts."""
 
 from __future__ import annotations
 
@@ -29,10 +29,12 @@ app = typer.Typer(
     rich_markup_mode=None,
 )
 
-AccountArgument = Annotated[str, typer.Argument(metavar="ACCOUNT", help="Its id.")]
+AccountArgument = Annotated[str, typer.Argument(metavar="ACCOUNT", help="Account ID.")]
 MaxBytesOption = Annotated[
     int | None,
-    typer.Option(parser=size_bytes, metavar="SIZE", help="Quota, for example 5G; 0: none."),
+    typer.Option(
+        parser=size_bytes, metavar="SIZE", help="Storage quota, for example 5G; 0 means unlimited."
+    ),
 ]
 HEADERS = ("ACCOUNT", "MESSAGES", "OF", "BYTES", "OF", "MAILBOXES")
 
@@ -43,9 +45,12 @@ async def create(
     it: Session,
     account: AccountArgument,
     max_bytes: MaxBytesOption = None,
-    max_messages: Annotated[int, typer.Option(min=0, help="Quota in messages; 0: none.")] = 0,
+    max_messages: Annotated[
+        int, typer.Option(min=0, help="Message count quota; 0 means unlimited.")
+    ] = 0,
     password_stdin: Annotated[
-        bool, typer.Option("--password-stdin", help="Set the password that standard input has.")
+        bool,
+        typer.Option("--password-stdin", help="Read the account's password from standard input."),
     ] = False,
 ) -> None:
     """Create an account with its INBOX.
@@ -68,10 +73,13 @@ async def create(
 async def list_(
     it: Session,
     pattern: Annotated[
-        str, typer.Argument(metavar="PATTERN", help="Only these: * stands for anything.")
+        str,
+        typer.Argument(
+            metavar="PATTERN", help="List only accounts that match this pattern; * is a wildcard."
+        ),
     ] = "*",
 ) -> None:
-    """List accounts with their quotas and what is used of them.
+    """List accounts with their quotas and usage.
 
     Example: mailraft account list 'team-*'
     """
@@ -87,7 +95,7 @@ async def list_(
 @app.command()
 @client_command
 async def show(it: Session, account: AccountArgument) -> None:
-    """Show an account's quota and what is used of it.
+    """Show an account's quota and usage.
 
     Example: mailraft account show alice -o json
     """
@@ -101,21 +109,23 @@ async def update(
     account: AccountArgument,
     max_bytes: MaxBytesOption = None,
     max_messages: Annotated[
-        int | None, typer.Option(min=0, help="Quota in messages; 0: none.")
+        int | None, typer.Option(min=0, help="Message count quota; 0 means unlimited.")
     ] = None,
     undelete_window: Annotated[
         int | None,
         typer.Option(
             parser=duration,
             metavar="TIME",
-            help="How long expunged mail can be undeleted: 14d; 0: as the cluster has it.",
+            help="How long expunged messages can be undeleted, for example 14d; 0 uses the "
+            "cluster setting.",
         ),
     ] = None,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Change the quota of an account. What is not named stays.
+    """Change an account's quota or undelete window.
 
-    A quota below what is used refuses new mail, and removes none.
+    Values that are not specified stay unchanged. If a quota is below the current usage, new mail is
+    rejected but nothing is removed.
 
     Example: mailraft account update alice --max-bytes 10G
     """
@@ -142,16 +152,17 @@ async def update(
 async def rename(
     it: Session,
     account: AccountArgument,
-    new: Annotated[str, typer.Argument(metavar="NEW", help="The new account id.")],
+    new: Annotated[str, typer.Argument(metavar="NEW", help="The new account ID.")],
     domains: references.DomainsOption = None,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Give an account another id. Mail clients download its mail again.
+    """Rename an account.
 
     Mailboxes, messages, flags, dates, quota and passwords are copied, but expunged messages are
-    not. Aliases follow the account. The old account keeps serving until the copy is complete, and
-    is then deleted. Copying passwords needs the operator's certificate.
+    not. Aliases are updated to the new name. The old account stays online until the copy is
+    complete, and is then deleted. Mail clients must download the mail again. Copying passwords
+    requires the admin certificate.
 
     Example: mailraft account rename alice alice.miller
     """
@@ -197,7 +208,7 @@ async def _client_for_passwords(it: Session, account: str) -> AsyncClient:
     except (ClusterError, errors.PermissionDeniedError, errors.UnimplementedError) as error:
         raise ClusterError(
             f"the passwords of {account} cannot be copied: {error.message}",
-            "this needs the operator's certificate, and routers and nodes of 0.5.0 or later",
+            "this requires the admin certificate, and routers and nodes of 0.5.0 or later",
         ) from None
     return it.admin_client
 
@@ -211,10 +222,11 @@ async def delete(
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Delete an account with all its mail. Only a backup can bring it back.
+    """Delete an account and all its mail.
 
-    The account is removed from all aliases, so that they do not deliver to a later account of the
-    same name. An alias that has no target left is deleted. Each change is reported.
+    Only a backup can restore it. The account is removed from all aliases, so that they do not
+    deliver to a later account of the same name. An alias that has no target left is deleted. Each
+    change is reported.
 
     Example: mailraft account delete alice
     """
@@ -223,7 +235,7 @@ async def delete(
     aliases = await references.load(it, domains or ())
     changes = await aliases.plan_deletion(account)
     await references.warn_of_ambiguous(aliases, account)
-    it.confirm(f"Delete {account} with {count} messages for good?", yes=yes or dry_run)
+    it.confirm(f"Permanently delete {account} with {count} messages?", yes=yes or dry_run)
     if not dry_run:
         # The aliases come first, so that the command can be repeated if it is interrupted.
         try:
@@ -235,7 +247,11 @@ async def delete(
         except BaseException:
             for change in changes:
                 before = " ".join(change.holder.targets)
-                say(f"the alias {change.holder.name} may be changed; it had: {before}", err=True)
+                say(
+                    f"the alias {change.holder.name} may have been changed; its targets were: "
+                    f"{before}",
+                    err=True,
+                )
             raise
     described = _described(found) | {"aliases": references.describe(changes)}
     it.tell(f"deleted {account} messages={count}", described, dry=dry_run)
@@ -249,10 +265,13 @@ app.command("import")(login.import_)
 @app.command("log-name")
 def log_name(
     account: AccountArgument,
-    key: Annotated[Path, typer.Option("--key", metavar="FILE", help="The log_key_file.")],
+    key: Annotated[
+        Path,
+        typer.Option("--key", metavar="FILE", help="The key file that `log_key_file` refers to."),
+    ],
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Show the name of an account in the log lines of processes with this key.
+    """Show the hash under which an account appears in the logs.
 
     Example: mailraft account log-name alice --key /etc/mailraft/log.key
     """
@@ -266,7 +285,9 @@ def log_name(
 
 @client_command
 async def locate(it: Session, account: AccountArgument) -> None:
-    """Show where an account is or would be: slot, shard, nodes. It need not exist.
+    """Show the slot, shard and nodes of an account.
+
+    The account need not exist.
 
     Example: mailraft locate alice
     """

@@ -1,4 +1,7 @@
-"""mailraft alias: addresses that deliver to accounts or to other addresses."""
+"""The `mailraft alias` commands.
+
+An alias is an address that delivers to accounts or other addresses.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ aliases = typer.Typer(
 )
 
 AliasArgument = Annotated[
-    str, typer.Argument(metavar="ALIAS", help="For example info@example.org.")
+    str, typer.Argument(metavar="ALIAS", help="Alias address, for example info@example.org.")
 ]
 
 
@@ -31,9 +34,10 @@ async def set_(
         bool, typer.Option("--force", help="Accept targets that do not exist yet, and loops.")
     ] = False,
 ) -> None:
-    """Deliver the mail for an address to the targets. Include the address itself to keep a copy.
+    """Create or replace an alias.
 
-    An alias of exactly one account is also a login name.
+    Mail for the alias is delivered to the targets. Include the address itself to keep a copy. An
+    alias with exactly one account as its target can also be used as a login name.
 
     Example: mailraft alias set info@example.org alice bob
     """

@@ -1,6 +1,6 @@
-"""The meta group's state machine, pure: nodes, shards, jobs and settings of a cluster.
+"""The state machine of the meta group, which stores a cluster's nodes, shards, jobs and settings.
 
-May import node.interfaces, transactions and the memory of requests of node.mailstore, and
-node.engine.keys;
-no I/O, no clock, no placement: what a command says was decided before it was proposed.
+It is pure: it does no I/O, reads no clock and computes no placement, because everything in a
+command was decided before the command was proposed. From the node package it imports only the
+shared interfaces, the key layout, and the mail store's transactions and request deduplication.
 """

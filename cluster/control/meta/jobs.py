@@ -1,4 +1,4 @@
-"""Commands about jobs: begin one, and record what became of it."""
+"""The meta group's commands that create a job and record its progress."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def begin(
     kind = asked.spec.WhichOneof("spec")
     if kind not in _SUPPORTED:
         raise Refused(
-            error_pb2.ERROR_REASON_FEATURE_NOT_ENABLED, f"this version has no job {kind!r}"
+            error_pb2.ERROR_REASON_FEATURE_NOT_ENABLED,
+            f"this version does not support jobs of type {kind!r}",
         )
     head = nodes.head_of(transaction)
     _forget_old(transaction, now_ms)
@@ -54,7 +55,7 @@ def begin(
             nodes.move_to(transaction, leaving, cluster_pb2.NODE_STATE_DECOMMISSIONING)
         case "rebalance":
             if any(each.job.spec.HasField("rebalance") for each in running):
-                raise _conflict("a rebalance is under way")
+                raise _conflict("a rebalance is already running")
         case _:
             raise AssertionError(kind)
     head.next_job += 1
@@ -104,7 +105,7 @@ def _begin_move(
         each.job.spec.HasField("move") and each.job.spec.move.shard == move.shard
         for each in running
     ):
-        raise _conflict(f"a replica of shard {move.shard} is on its way already")
+        raise _conflict(f"a replica of shard {move.shard} is already being moved")
     holders = {each.node_id: each.replica_id for each in stored.shard.replicas}
     if move.from_node_id and move.from_node_id not in holders:
         raise Refused(
@@ -114,23 +115,28 @@ def _begin_move(
     if move.to_node_id:
         target = nodes.read(transaction, move.to_node_id)
         if move.to_node_id in holders:
-            raise _conflict(f"node {target.id} has a replica of shard {move.shard} already")
+            raise _conflict(f"node {target.id} already has a replica of shard {move.shard}")
         if target.state != cluster_pb2.NODE_STATE_ACTIVE:
-            raise bad_field(f"move.to_node_id: node {target.id} takes no replicas now")
+            raise bad_field(
+                f"move.to_node_id: node {target.id} is not active and accepts no replicas"
+            )
         for other in holders.keys() - {move.from_node_id} if target.host else ():
             if nodes.read(transaction, other).host == target.host:
-                raise bad_field(f"move.to_node_id: on host {target.host} is node {other} already")
+                raise bad_field(
+                    f"move.to_node_id: node {other} on the same host {target.host} already has a "
+                    "replica"
+                )
         record.new_replica_id = replica_id(target.id, head.next_incarnation)
         head.next_incarnation += 1
     elif not move.from_node_id:
-        raise bad_field("move: it names neither where from nor where to")
+        raise bad_field("move: a source node or a destination node is required")
     record.old_replica_id = holders.get(move.from_node_id, 0)
 
 
 def _refuse_twin(spec: job_pb2.JobSpec, running: list[meta_pb2.MetaJobRecord]) -> None:
     for each in running:
         if each.job.spec == spec:
-            raise _conflict(f"job {each.job.id} does the same")
+            raise _conflict(f"the identical job {each.job.id} is already running")
 
 
 def _open(transaction: Transaction) -> Iterator[meta_pb2.MetaJobRecord]:

@@ -15,23 +15,26 @@ def enabled(head: meta_pb2.MetaHeadRecord) -> int:
 
 
 def enable(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> meta_pb2.MetaReply:
-    """A replica that does not understand the level stops here, whoever proposed it: commands that
-    it would read otherwise than its peers may follow.
+    """Raise the cluster's feature level.
+
+    A replica that does not support the level stops here with UnknownFormatError, because it might
+    interpret later commands differently from its peers.
     """
     wanted = command.enable_level.feature_level
     if wanted > feature_levels.LEVEL:
         raise UnknownFormatError(
-            f"the cluster is brought to feature level {wanted}, this version understands "
-            f"{feature_levels.LEVEL}: start {feature_levels.version_of(wanted)} or newer"
+            f"the cluster is enabling feature level {wanted}, but this version supports only "
+            f"up to level {feature_levels.LEVEL}: install "
+            f"{feature_levels.version_of(wanted)} or newer"
         )
     head = head_of(transaction)
     now = enabled(head)
     if wanted < now:
         raise Refused(
             error_pb2.ERROR_REASON_FEATURE_NOT_ENABLED,
-            f"the cluster is at feature level {now}, which never falls",
+            f"the cluster is at feature level {now}, which cannot be lowered",
         )
     if wanted > now:
         head.feature_level = wanted
-        head.epoch += 1  # the map tells it to all nodes
+        head.epoch += 1  # A new epoch distributes the level to all nodes.
     return meta_pb2.MetaReply(done=meta_pb2.MetaDone())

@@ -22,19 +22,23 @@ from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import cluster_pb2, error_pb2
 
 FORMAT = 1
-# What was decided and is known to nobody that is left, at most: record_forced jumps over it.
+# Upper bounds on the numbers that the lost replicas may have allocated without any survivor
+# knowing. A forced recovery skips these ranges.
 EPOCHS_LOST_MAX = 1_000_000
 NODES_LOST_MAX = 16
 INCARNATIONS_LOST_MAX = 65_536
-_CALLER = b""  # requests of the meta group are of nobody in particular
+_CALLER = b""  # Request IDs in the meta group are not scoped to a caller.
 
 Run = Callable[[Transaction, meta_pb2.MetaCommand, int], meta_pb2.MetaReply]
 
 
 class MetaStateMachine:
-    """Implements StateMachine. Commands are MetaCommand, replies MetaReply: a refusal is one too.
+    """The StateMachine of the meta group.
 
-    What raises is what must stop the replica: UnknownFormatError, or damaged bytes.
+    It turns each MetaCommand into a MetaReply.
+
+    A rejection is an ordinary reply. An exception, such as UnknownFormatError or one caused by
+    damaged bytes, stops the replica.
     """
 
     def apply(self, view: View, entry: Entry) -> Applied:
@@ -52,18 +56,18 @@ class MetaStateMachine:
         for proposal in commands:
             command = proposal.command
             if not isinstance(command, meta_pb2.MetaCommand) or proposal.bodies:
-                raise TypeError("a proposal of the meta group is a MetaCommand without bodies")
+                raise TypeError("a proposal to the meta group must be a MetaCommand without bodies")
             if command.WhichOneof("action") not in _ACTIONS:
-                raise ValueError("a command says what to do")
+                raise ValueError("the meta command has no known action")
             batch.commands.add().CopyFrom(command)
         return batch.SerializeToString(deterministic=True), ()
 
 
 def run(transaction: Transaction, command: meta_pb2.MetaCommand) -> meta_pb2.MetaReply:
-    """What one command answers; its changes are in the transaction afterwards."""
+    """Run one meta command in the transaction and return its reply."""
     action = command.WhichOneof("action") or ""
     if action not in _ACTIONS:
-        raise UnknownFormatError("a meta command that this version does not know")
+        raise UnknownFormatError("this version does not support the meta command")
     now_ms = shard_clock.advance(transaction, command.time_ms)
     try:
         shard_clock.check_request_id(command.request_id, now_ms)
@@ -97,14 +101,14 @@ def _check_epoch(transaction: Transaction, wanted: int) -> None:
     epoch = _epoch(transaction)
     if wanted and wanted != epoch:
         raise Refused(
-            error_pb2.ERROR_REASON_EPOCH_MISMATCH, f"the epoch is {epoch}", {"epoch": epoch}
+            error_pb2.ERROR_REASON_EPOCH_MISMATCH, f"the current epoch is {epoch}", {"epoch": epoch}
         )
 
 
 def _bootstrap(
     transaction: Transaction, command: meta_pb2.MetaCommand, _: int
 ) -> meta_pb2.MetaReply:
-    """The map that every process began with becomes the first state. Once."""
+    """Initialize the meta state from the initial cluster map. Later calls have no effect."""
     done = meta_pb2.MetaReply(done=meta_pb2.MetaDone())
     if transaction.get(keys.CLUSTER_HEAD) is not None:
         return done
@@ -123,7 +127,7 @@ def _bootstrap(
     head.feature_level = first.feature_level
     for node in first.nodes:
         nodes.put(transaction, node)
-        if not node.state:  # a map of 0.1.0
+        if not node.state:  # Maps from 0.1.0 have no node states.
             nodes.move_to(transaction, node.id, cluster_pb2.NODE_STATE_ACTIVE)
     for shard in (first.meta, *first.shards):
         _put_shard(transaction, shard)
@@ -147,11 +151,15 @@ def _record_shard(
 def _record_forced(
     transaction: Transaction, command: meta_pb2.MetaCommand, _: int
 ) -> meta_pb2.MetaReply:
-    """The meta group lost its majority, and this state may be older than what others were told."""
+    """Record the meta group's own forced recovery.
+
+    The surviving state may be older than what other processes have seen, so the epoch and all
+    counters skip ahead.
+    """
     newer = command.record_forced.shard
     known = transaction.read(keys.cluster_shard(newer.id), meta_pb2.MetaShardRecord)
     if newer.id != META_GROUP or known is None:
-        raise bad_field("shard.id: it is for the meta group")
+        raise bad_field("shard.id: must be the meta group")
     if newer.configuration_version > known.shard.configuration_version:
         _check_replicas(transaction, newer)
         _put_shard(transaction, newer)
@@ -164,17 +172,22 @@ def _record_forced(
 
 
 def _check_replicas(transaction: Transaction, shard: cluster_pb2.Shard) -> None:
-    """No map tells what no process would take: the next configuration may be better."""
+    """Reject a replica list that processes would refuse to load from the map.
+
+    A later configuration may be valid again.
+    """
     holders = [each.node_id for each in shard.replicas]
     if not holders or len(set(holders)) != len(holders):
-        raise bad_field(f"shard.replicas: {holders} is not a node each")
+        raise bad_field(f"shard.replicas: each replica must be on a different node, not {holders}")
     for each in shard.replicas:
         if nodes.read(transaction, each.node_id).id != node_of(each.replica_id):
-            raise bad_field(f"shard.replicas: {each.replica_id:#x} is not of node {each.node_id}")
+            raise bad_field(
+                f"shard.replicas: {each.replica_id:#x} does not belong to node {each.node_id}"
+            )
 
 
 def _put_shard(transaction: Transaction, shard: cluster_pb2.Shard) -> None:
-    assert shard.id != META_GROUP or shard.replicas, "the meta group has replicas"
+    assert shard.id != META_GROUP or shard.replicas, "the meta group must have replicas"
     record = transaction.edit_or_new(keys.cluster_shard(shard.id), meta_pb2.MetaShardRecord)
     record.shard.CopyFrom(shard)
     record.shard.ClearField("leader")

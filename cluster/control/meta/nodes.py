@@ -1,4 +1,6 @@
-"""Commands about nodes: admit, describe, and change their state."""
+"""The meta group's commands that add a node, update its version and address, and change its
+state.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +15,15 @@ from mailraft.node.mailstore.errors import Refused, bad_field, limit_reached
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import cluster_pb2, error_pb2
 
-NODES_MAX = 4_096  # that have not left
+NODES_MAX = 4_096  # Removed nodes do not count.
 WEIGHT_MAX_MILLI = 100_000
 LABEL_MAX_CHARS = 63
-ADDRESS_MAX_CHARS = 261  # a name of 253, and a port; or less
+ADDRESS_MAX_CHARS = 261  # A host name of up to 253 characters, plus a port.
 _NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _ACTIVE, _DRAINING = cluster_pb2.NODE_STATE_ACTIVE, cluster_pb2.NODE_STATE_DRAINING
 _DRAINED, _REMOVED = cluster_pb2.NODE_STATE_DRAINED, cluster_pb2.NODE_STATE_REMOVED
 _LEAVING = cluster_pb2.NODE_STATE_DECOMMISSIONING
-# From which states each can be reached; setting the state that is in force changes nothing.
+# For each state, the states from which it can be entered. Setting the current state is a no-op.
 _BEFORE = {
     _ACTIVE: {cluster_pb2.NODE_STATE_UNSPECIFIED, _DRAINING, _DRAINED, _LEAVING},
     _DRAINING: {_ACTIVE, _DRAINED},
@@ -32,7 +34,7 @@ _BEFORE = {
 
 
 def head_of(transaction: Transaction) -> meta_pb2.MetaHeadRecord:
-    """The head, to change in place. Raises NO_LEADER's refusal before the bootstrap."""
+    """Return the head record for editing in place. Rejects with NO_LEADER before the bootstrap."""
     found = transaction.edit(keys.CLUSTER_HEAD, meta_pb2.MetaHeadRecord)
     if found is None:
         raise Refused(error_pb2.ERROR_REASON_NO_LEADER, "the cluster is not bootstrapped yet")
@@ -44,7 +46,7 @@ def put(transaction: Transaction, node: cluster_pb2.Node) -> None:
 
 
 def read(transaction: Transaction, number: int) -> cluster_pb2.Node:
-    """Raises NODE_NOT_FOUND's refusal, also for a node that has left."""
+    """Return a node by number. Rejects with NODE_NOT_FOUND if it is unknown or was removed."""
     found = transaction.read(keys.cluster_node(number), meta_pb2.MetaNodeRecord)
     if found is None or found.node.state == _REMOVED:
         raise Refused(error_pb2.ERROR_REASON_NODE_NOT_FOUND, f"there is no node {number}")
@@ -106,7 +108,7 @@ def set_state(
 def move_to(
     transaction: Transaction, number: int, state: cluster_pb2.NodeState.ValueType
 ) -> cluster_pb2.Node:
-    """Raises BAD_FIELD's refusal where the state in force does not lead there."""
+    """Change a node's state. Rejects with BAD_FIELD if the transition is not allowed."""
     known = read(transaction, number)
     if known.state == state:
         return known
@@ -123,7 +125,7 @@ def move_to(
 
 
 def _check_empty(transaction: Transaction, number: int) -> None:
-    """Nothing is on a node that leaves, nor on its way there."""
+    """Reject the removal of a node that has a replica or is the destination of a move."""
     for _, value in transaction.scan(*keys.CLUSTER_SHARDS):
         shard = meta_pb2.MetaShardRecord.FromString(value).shard
         if any(replica.node_id == number for replica in shard.replicas):
@@ -131,7 +133,7 @@ def _check_empty(transaction: Transaction, number: int) -> None:
     for _, value in transaction.scan(*keys.CLUSTER_JOBS):
         record = meta_pb2.MetaJobRecord.FromString(value)
         if record.job.state not in FINISHED and node_of(record.new_replica_id) == number:
-            raise _in_use(f"job {record.job.id} brings a replica to node {number}")
+            raise _in_use(f"job {record.job.id} is moving a replica to node {number}")
 
 
 def _in_use(message: str) -> Refused:
@@ -148,7 +150,9 @@ def _there(transaction: Transaction) -> list[cluster_pb2.Node]:
 
 def _refuse_same(known: cluster_pb2.Node, what: str, value: str) -> None:
     if getattr(known, what) == value:
-        raise Refused(error_pb2.ERROR_REASON_NODE_EXISTS, f"node {known.id} has {what} {value}")
+        raise Refused(
+            error_pb2.ERROR_REASON_NODE_EXISTS, f"node {known.id} already has the {what} {value}"
+        )
 
 
 def _check_address(address: str) -> None:
@@ -157,14 +161,16 @@ def _check_address(address: str) -> None:
     except ValueError as error:
         raise bad_field(f"node.address: {error}") from None
     if len(address) > ADDRESS_MAX_CHARS or any(each.isspace() for each in address):
-        raise bad_field(f"node.address: at most {ADDRESS_MAX_CHARS} characters, no space")
+        raise bad_field(
+            f"node.address: must have at most {ADDRESS_MAX_CHARS} characters and no whitespace"
+        )
 
 
 def _check_form(node: cluster_pb2.Node) -> None:
     if not _NAME.fullmatch(node.name):
-        raise bad_field("node.name: 1 to 63 characters of a-z 0-9 and -")
+        raise bad_field("node.name: must be 1 to 63 characters of a-z, 0-9 and -")
     _check_address(node.address)
     if len(node.zone) > LABEL_MAX_CHARS or len(node.host) > LABEL_MAX_CHARS:
-        raise bad_field(f"node.zone: zone and host have at most {LABEL_MAX_CHARS} characters")
+        raise bad_field(f"node.zone: zone and host must have at most {LABEL_MAX_CHARS} characters")
     if node.weight_milli > WEIGHT_MAX_MILLI:
-        raise bad_field(f"node.weight_milli: at most {WEIGHT_MAX_MILLI}")
+        raise bad_field(f"node.weight_milli: must be at most {WEIGHT_MAX_MILLI}")

@@ -1,4 +1,4 @@
-"""What the meta group keeps, read from its view: rows by key, and the cluster map made of them."""
+"""Reads the meta group's records from a view, and assembles the cluster map from them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FINISHED = frozenset(
 
 
 def head(view: View) -> meta_pb2.MetaHeadRecord | None:
-    """None until the cluster is bootstrapped."""
+    """Return the head record, or None until the cluster is bootstrapped."""
     stored = view.get(keys.CLUSTER_HEAD)
     return None if stored is None else meta_pb2.MetaHeadRecord.FromString(stored)
 
@@ -28,7 +28,7 @@ def node(view: View, number: int) -> cluster_pb2.Node | None:
 
 
 def nodes(view: View) -> Iterator[cluster_pb2.Node]:
-    """All that ever were, by number."""
+    """Yield all nodes in order of number, including removed ones."""
     for _, value in view.scan(*keys.CLUSTER_NODES):
         yield meta_pb2.MetaNodeRecord.FromString(value).node
 
@@ -39,7 +39,7 @@ def shard(view: View, number: int) -> cluster_pb2.Shard | None:
 
 
 def shards(view: View) -> Iterator[cluster_pb2.Shard]:
-    """By number; the first is the meta group itself."""
+    """Yield all shards in order of number, starting with the meta group itself."""
     for _, value in view.scan(*keys.CLUSTER_SHARDS):
         yield meta_pb2.MetaShardRecord.FromString(value).shard
 
@@ -56,7 +56,7 @@ def jobs(view: View, *, newest_first: bool = False) -> Iterator[meta_pb2.MetaJob
 
 
 def open_jobs(view: View) -> list[meta_pb2.MetaJobRecord]:
-    """Those that are not finished, oldest first."""
+    """Return the unfinished jobs, oldest first."""
     return [each for each in jobs(view) if each.job.state not in FINISHED]
 
 
@@ -65,7 +65,7 @@ def job_id(number: int) -> str:
 
 
 def job_number(text: str) -> int:
-    """0 for what is no job id."""
+    """Parse a job ID such as "j42" into its number, or return 0 if it is invalid."""
     digits = text.removeprefix("j")
     if not text.startswith("j") or not digits.isascii() or not digits.isdigit():
         return 0
@@ -73,7 +73,7 @@ def job_number(text: str) -> int:
 
 
 def cluster_map(view: View) -> cluster_pb2.ClusterMap | None:
-    """The map as clients get it, without leader hints; None before the bootstrap."""
+    """Assemble the cluster map without leader hints, or return None before the bootstrap."""
     found = head(view)
     if found is None:
         return None
@@ -92,14 +92,14 @@ def cluster_map(view: View) -> cluster_pb2.ClusterMap | None:
 
 
 def level_policy(found: meta_pb2.MetaHeadRecord) -> cluster_pb2.LevelPolicy:
-    """The part of the settings that every node has to know."""
+    """Return the part of the cluster settings that is distributed to all nodes in the map."""
     policy = cluster_pb2.LevelPolicy(
         default_consistency=found.settings.default_consistency,
         default_ack=found.settings.default_ack,
         allow_accepted=found.settings.allow_accepted,
     )
-    # Below that 0.2.0 may be here: it lets the setting change without a new epoch, and cannot read
-    # a copy of a map that tells it.
+    # Below this level a node may run 0.2.0, which changes the setting without a new epoch and
+    # cannot read a saved map that contains it.
     if found.feature_level >= feature_levels.UNDELETE_WINDOW:
         policy.undelete_window_ms = found.settings.undelete_window_ms
     return policy

@@ -1,1 +1,1 @@
-"""Which nodes there are, and where replicas and leaders go: the cluster map."""
+"""The cluster map, and the rules that place replicas and leaders on nodes."""

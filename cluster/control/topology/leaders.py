@@ -1,4 +1,4 @@
-"""Who leads, pure: preferred leaders in proportion to what each node should hold."""
+"""Chooses each shard's preferred leader, so that nodes lead in proportion to their fair share."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from mailraft.cluster.control.topology.zones import Node
 
-Step = tuple[int, int]  # a shard, and the node at the other end
+Step = tuple[int, int]  # An edge of the search: a shard, and the node that it leads to.
 
 
 def spread_leaders(
@@ -17,10 +17,11 @@ def spread_leaders(
     shares: Mapping[int, float],
     current: Mapping[int, Sequence[int]],
 ) -> dict[int, tuple[int, ...]]:
-    """The same replicas, each shard's preferred leader first.
+    """Return the placement with each shard's preferred leader moved to the front.
 
-    shares: how many replicas each node should hold. The leaders of `current` stay, except on nodes
-    that may not lead, and except what brings each node to its share of leaders, rounded up or down.
+    `shares` is the number of replicas that each node should hold. The leaders in `current` are
+    kept, unless their node may not lead or a change is needed to bring each node to its share of
+    leaders, rounded up or down.
     """
     leading = {node.id for node in nodes if node.takes}
     spreading = _Spreading(placement, {node: shares[node] for node in sorted(leading)})
@@ -34,7 +35,7 @@ def spread_leaders(
 
 
 class _Spreading:
-    """Leaders while they are being chosen."""
+    """The working state of one run of `spread_leaders`."""
 
     def __init__(self, placement: Mapping[int, Sequence[int]], shares: Mapping[int, float]) -> None:
         self.leader: dict[int, int] = {}
@@ -43,7 +44,7 @@ class _Spreading:
         self._fair = {node: round(share * per_share, 9) for node, share in shares.items()}
         self._most = {node: math.ceil(fair) for node, fair in self._fair.items()}
         self._least = {node: math.floor(fair) for node, fair in self._fair.items()}
-        # In the order they came, as a set has none that lasts.
+        # Dicts serve as ordered sets, which keeps the result deterministic.
         self._led: dict[int, dict[int, None]] = {node: {} for node in shares}
         self._held: dict[int, list[int]] = {node: [] for node in shares}
         for shard, chosen in placement.items():
@@ -52,11 +53,13 @@ class _Spreading:
                     self._held[node].append(shard)
 
     def choose(self, shard: int, current: Sequence[int]) -> None:
-        """The leader it has, or else of those that may lead the one that leads least."""
+        """Keep the shard's current leader if eligible, or else choose the least loaded eligible
+        node.
+        """
         chosen = self._placement[shard]
         able = [node for node in chosen if node in self._led]
         if not able:
-            self.leader[shard] = chosen[0]  # a planned restart: better such a leader than none
+            self.leader[shard] = chosen[0]  # All its nodes are draining, but it needs a leader.
             return
         stays = current[:1] and current[0] in able
         leader = (
@@ -68,7 +71,9 @@ class _Spreading:
         self._led[leader][shard] = None
 
     def even(self) -> None:
-        """Hand leaders on, along paths of replicas, from who has too many to who has too few."""
+        """Shift leaderships along augmenting paths, from nodes with too many to nodes with too
+        few.
+        """
         for node in self._led:
             while self._count(node) > self._most[node]:
                 path = _path(node, self._onward, lambda end: self._count(end) < self._most[end])
@@ -107,7 +112,10 @@ class _Spreading:
 def _path(
     start: int, steps: Callable[[int], Iterator[Step]], is_end: Callable[[int], bool]
 ) -> list[tuple[int, int, int]]:
-    """The shortest path to an end, as (shard, from, to); empty if there is none."""
+    """Find the shortest path to a node that satisfies `is_end`, by breadth-first search.
+
+    Returns its (shard, from, to) edges in reverse order, or [] if there is none.
+    """
     came: dict[int, tuple[int, int, int]] = {}
     queue = deque([start])
     while queue:

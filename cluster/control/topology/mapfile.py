@@ -1,7 +1,8 @@
-"""The cluster map as a file: what a cluster begins with, and what a node saw last.
+"""Creates, validates, saves and loads cluster map files.
 
-The file is the protobuf JSON of mailraft.v1.ClusterMap. Every process of a new cluster is given the
-same; from then on the meta group keeps the map (cluster/control/meta), and each node a copy of it.
+A map file is the protobuf JSON of mailraft.v1.ClusterMap. Every process of a new cluster starts
+from the same file. After that the meta group owns the map (cluster/control/meta), and each node
+saves a copy of it.
 """
 
 from __future__ import annotations
@@ -38,13 +39,15 @@ _VOTER = cluster_pb2.REPLICA_ROLE_VOTER
 def make(
     nodes: Sequence[cluster_pb2.Node], shards: int, *, cluster_id: str = ""
 ) -> cluster_pb2.ClusterMap:
-    """The first map of a cluster: shards placed on the nodes by the ring, slots in equal ranges.
+    """Create the initial map of a cluster, with shards placed by the hash ring and equal slot
+    ranges.
 
-    With fewer than three hosts each holds a replica of every shard. Every node of a new cluster
-    has this version, or a newer one: what it understands is enabled. Raises MapFileError.
+    With fewer than three hosts, each host holds a replica of every shard. The map enables this
+    version's feature level, because all nodes of a new cluster run this version or a newer one.
+    Raises MapFileError.
     """
     if not 1 <= shards <= SHARDS_MAX:
-        raise MapFileError(f"{shards} shards: from 1 to {SHARDS_MAX} are possible")
+        raise MapFileError(f"the number of shards must be from 1 to {SHARDS_MAX}, not {shards}")
     numbers = range(1, shards + 1)
     placement = _placed(nodes, numbers, REPLICATION)
     cluster_map = cluster_pb2.ClusterMap(
@@ -63,9 +66,9 @@ def make(
 
 
 def add_meta(cluster_map: cluster_pb2.ClusterMap) -> None:
-    """Place the meta group, in a map that says nothing of it (from before 0.2.0, or new).
+    """Add the meta group to a map that lacks it, because the map is new or predates 0.2.0.
 
-    From the map alone, so that every process that reads the file finds the same.
+    The placement depends only on the map, so every process that reads the file computes the same.
     """
     if cluster_map.HasField("meta"):
         return
@@ -77,7 +80,10 @@ def add_meta(cluster_map: cluster_pb2.ClusterMap) -> None:
 def _placed(
     nodes: Iterable[cluster_pb2.Node], groups: Iterable[int], replication: int
 ) -> dict[int, list[cluster_pb2.Replica]]:
-    """First replicas of groups, the preferred leader first: fewer if there are fewer hosts."""
+    """Place the initial replicas of each group, preferred leader first.
+
+    With fewer hosts than `replication`, each group gets one replica per host.
+    """
     able = [Node.of(node) for node in nodes]
     hosts = {node.host_key for node in able if node.holds}
     try:
@@ -96,12 +102,14 @@ def _placed(
 
 
 def save(path: Path, cluster_map: cluster_pb2.ClusterMap, *, sealed: bool = False) -> None:
-    """Replace the file at once, on disk when this returns: a reader sees the old map or the new.
-    sealed: with a checksum in a file beside it, for a map that nobody writes by hand.
+    """Write a map file atomically and durably.
+
+    With `sealed`, a checksum is written to a file next to it. This is for maps that are never
+    edited by hand.
     """
     text = json_format.MessageToJson(cluster_map, preserving_proto_field_name=True, indent=1) + "\n"
     if sealed:
-        # Until the map is replaced, the old one counts too.
+        # The old checksum stays valid too, in case of a crash before the map is replaced.
         now = _checksum(path.read_text("utf-8", "replace")) if path.exists() else ""
         before = [each for each in _checksums(path) if each == now]
         _replace(_beside(path), "\n".join([_checksum(text), *before, ""]))
@@ -119,7 +127,7 @@ def _replace(path: Path, text: str) -> None:
 
 
 def load(path: Path, *, sealed: bool = False) -> cluster_pb2.ClusterMap:
-    """Read and check a map file. Raises MapFileError that says what is wrong."""
+    """Read and validate a map file. Raises MapFileError with a description of the problem."""
     try:
         content = textfile.read(path)
     except OSError as error:
@@ -140,11 +148,10 @@ def load(path: Path, *, sealed: bool = False) -> cluster_pb2.ClusterMap:
 
 
 def _check_sealed(path: Path, text: str) -> None:
-    """Raise MapFileError if a bit of a node's copy has changed.
+    """Raise MapFileError if a node's saved map does not match its checksum.
 
-    An older release that reads the copy refuses fields that it does not know: hence a file beside
-    it. Release 0.3.0 writes the bits of a checksum behind the JSON, as blanks and tabs; releases
-    before it write none.
+    The checksum is in a separate file because older releases reject unknown fields. Release 0.3.0
+    appended it to the JSON as spaces and tabs, and earlier releases wrote none.
     """
     body, bracket, end = text.rpartition("}")
     if end.strip("\n"):
@@ -170,7 +177,9 @@ def _beside(path: Path) -> Path:
 
 
 def check(cluster_map: cluster_pb2.ClusterMap) -> None:
-    """Raise MapFileError unless each slot has a shard and each shard replicas on known nodes."""
+    """Raise MapFileError unless every slot has a shard and every shard has replicas on known
+    nodes.
+    """
     if not cluster_map.cluster_id:
         raise MapFileError("it has no cluster_id")
     if not cluster_map.epoch:
@@ -182,7 +191,7 @@ def check(cluster_map: cluster_pb2.ClusterMap) -> None:
     _check_nodes(cluster_map)
     shards = [shard.id for shard in cluster_map.shards]
     if not shards or shards != sorted(set(shards)):
-        raise MapFileError("its shards are not numbered in ascending order, each once")
+        raise MapFileError("its shard numbers must be unique and ascending")
     _check_slots(cluster_map, set(shards))
     nodes = {node.id for node in cluster_map.nodes}
     if cluster_map.HasField("meta"):
@@ -194,9 +203,9 @@ def check(cluster_map: cluster_pb2.ClusterMap) -> None:
 def _check_nodes(cluster_map: cluster_pb2.ClusterMap) -> None:
     numbers = [node.id for node in cluster_map.nodes]
     if not numbers or len(numbers) > NODES_MAX:
-        raise MapFileError(f"it has {len(numbers)} nodes: from 1 to {NODES_MAX} are possible")
+        raise MapFileError(f"it must have from 1 to {NODES_MAX} nodes, not {len(numbers)}")
     if numbers != sorted(set(numbers)) or 0 in numbers:
-        raise MapFileError("its nodes are not numbered from 1 in ascending order, each once")
+        raise MapFileError("its node numbers must be positive, unique and ascending")
     there = [node for node in cluster_map.nodes if node.state != cluster_pb2.NODE_STATE_REMOVED]
     for name in ("name", "address"):
         values = [getattr(node, name) for node in there]
@@ -213,9 +222,11 @@ def _check_slots(cluster_map: cluster_pb2.ClusterMap, shards: set[int]) -> None:
     expected = 0
     for part in cluster_map.slots:
         if part.first_slot != expected or part.last_slot < part.first_slot:
-            raise MapFileError(f"its slots do not go on at {expected}")
+            raise MapFileError(f"its slot ranges are not contiguous at slot {expected}")
         if part.shard not in shards:
-            raise MapFileError(f"slots {part.first_slot} to {part.last_slot} are in no shard")
+            raise MapFileError(
+                f"slots {part.first_slot} to {part.last_slot} belong to an unknown shard"
+            )
         expected = part.last_slot + 1
     if expected != SLOTS:
         raise MapFileError(f"its slots end at {expected - 1}, not at {SLOTS - 1}")
@@ -226,11 +237,14 @@ def _check_replicas(shard: cluster_pb2.Shard, nodes: set[int]) -> None:
     if not on_nodes:
         raise MapFileError(f"shard {shard.id} has no replicas")
     if len(set(on_nodes)) != len(on_nodes):
-        raise MapFileError(f"two replicas of shard {shard.id} are on one node")
+        raise MapFileError(f"two replicas of shard {shard.id} are on the same node")
     for replica in shard.replicas:
         if replica.node_id not in nodes:
-            raise MapFileError(f"shard {shard.id} has a replica on node {replica.node_id}, unknown")
+            raise MapFileError(
+                f"shard {shard.id} has a replica on the unknown node {replica.node_id}"
+            )
         if node_of(replica.replica_id) != replica.node_id:
             raise MapFileError(
-                f"replica {replica.replica_id} of shard {shard.id} is not of node {replica.node_id}"
+                f"replica {replica.replica_id} of shard {shard.id} does not belong to node "
+                f"{replica.node_id}"
             )

@@ -1,10 +1,12 @@
-"""The newest cluster map that a process knows, replaced as a whole when its epoch rises.
+"""Holds the newest cluster map that a node knows, which is replaced whenever the epoch increases.
 
-For a node it is both what its services tell (node.services.Maps) and what the node goes by
-(node.interfaces.ClusterView). A node keeps a copy in its folder: it starts with that while the meta
-group is away, and it tells a replica that is placed here for the first time from one whose disk was
-lost. That copy is without the feature level, which stands in the folder's own record: a version
-that is too old for it finds it there, and says so, where it could not even read the copy.
+The node's services report this map (the Maps interface), and the node acts on it (the ClusterView
+interface). The node also saves a copy in its data directory. The copy lets it start while the meta
+group is unavailable, and distinguishes a newly placed replica from one whose disk was lost.
+
+The copy omits the feature level, which is stored in the data directory's own record instead. A
+version that is too old finds the level there and reports it clearly, whereas it would simply fail
+to parse the copy.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ _VOTER = cluster_pb2.REPLICA_ROLE_VOTER
 
 
 class ClusterMaps:
-    """Implements Maps and ClusterView for one node. Not thread safe."""
+    """One node's current cluster map. It implements Maps and ClusterView and is not thread-safe."""
 
     def __init__(
         self,
@@ -40,11 +42,13 @@ class ClusterMaps:
         moved: Mapping[int, tuple[str, str]] | None = None,
         reach: Mapping[int, str] | None = None,
     ) -> None:
-        """`known` is the copy in `file`; `moved` nodes have another address than the map tells:
-        for as long as it tells the first of the two, the second counts. `reach`: by which address
-        this node, and nobody else, gets to others.
+        """Create the holder for the node with the number `node`.
 
-        Raises MapFileError if the map does not know the node.
+        `known` is the copy that was saved in `file`. `moved` maps a node number to an (old, new)
+        address pair: the new address is used for as long as the map lists the old one. `reach`
+        overrides the addresses at which only this node connects to others.
+
+        Raises MapFileError if the map does not contain the node.
         """
         self._node, self._file = node, file
         self._moved, self._reach = dict(moved or {}), dict(reach or {})
@@ -56,11 +60,11 @@ class ClusterMaps:
     def open(
         cls, first: Path, node: int, folder: Path, *, reach: Mapping[int, str] | None = None
     ) -> ClusterMaps:
-        """Go on with the copy in the folder, or begin with the file that the cluster began with.
+        """Load the copy in the data directory, or the initial map file `first` if there is none.
 
-        That file is looked at later only for addresses: where it was changed after the copy, a
-        node was moved. Raises MapFileError: a file is damaged, of another cluster, or does not know
-        the node.
+        Once a copy exists, the initial file matters only for addresses: if it was edited after the
+        copy was saved, its addresses take precedence. Raises MapFileError if the initial file is
+        damaged, the files belong to different clusters, or the map lacks the node.
         """
         begun, file = mapfile.load(first), folder / FILE_NAME
         if not file.exists():
@@ -68,12 +72,14 @@ class ClusterMaps:
         try:
             known = mapfile.load(file, sealed=True)
         except MapFileError as error:
-            # Peers have the newest. Without the copy every replica that is made here counts as one
-            # that may have lived before.
-            log.error("%s is damaged and not used (%s)", file, error)  # noqa: TRY400  # no bug
+            # The newest map will come from the peers. Without the copy, every replica that is
+            # created here is treated as one that may have existed before.
+            log.error("%s is damaged and is ignored (%s)", file, error)  # noqa: TRY400  # no bug
             return cls(begun, node, file=file, reach=reach)
         if known.cluster_id != begun.cluster_id:
-            raise MapFileError(f"{file} is of cluster {known.cluster_id}, not {begun.cluster_id}")
+            raise MapFileError(
+                f"{file} belongs to cluster {known.cluster_id}, not {begun.cluster_id}"
+            )
         moved = {}
         if first.stat().st_mtime_ns > file.stat().st_mtime_ns:
             first_address = {each.id: each.address for each in begun.nodes}
@@ -86,9 +92,12 @@ class ClusterMaps:
         return cls(newest, node, file=file, known=known, moved=moved, reach=reach)
 
     def install(self, cluster_map: cluster_pb2.ClusterMap) -> bool:
-        """Take a map if it is newer. Raises MapFileError for one that cannot be of this cluster."""
+        """Install a map if it is newer than the current one, and return whether it was.
+
+        Raises MapFileError if it is invalid or belongs to another cluster.
+        """
         if cluster_map.cluster_id != self._map.cluster_id:
-            raise MapFileError(f"a map of cluster {cluster_map.cluster_id}")
+            raise MapFileError(f"the map belongs to another cluster, {cluster_map.cluster_id}")
         if cluster_map.epoch <= self._map.epoch:
             return False
         mapfile.check(cluster_map)
@@ -161,7 +170,7 @@ class ClusterMaps:
             mapfile.save(self._file, saved, sealed=True)
         self._known = frozenset(_replicas(self._map))
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- helpers ---------------------------------------------------------------------------------
 
     def _take(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         there = [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]

@@ -1,9 +1,9 @@
-"""Where replicas go, pure: placed on the ring at first, then moved as little as a change needs.
+"""Places replicas on nodes: initially by a hash ring, and afterwards with as few moves as possible.
 
-A shard's replicas go to the first nodes on the ring after the shard's own point that are apart
-(cluster.topology) and have room ("Consistent Hashing with Bounded Loads", Mirrokni et al. 2017).
-From then on what is placed stays: see docs/decisions/0008. The same input gives the same placement
-on every machine. docs/figures.md has the figures.
+A shard's replicas go to the first nodes after the shard's point on the ring that satisfy the
+separation rules (zones.py) and have spare capacity ("Consistent Hashing with Bounded Loads",
+Mirrokni et al. 2017). Existing replicas then stay where they are; see docs/decisions/0008. The
+functions are pure and deterministic. Measurements are in docs/figures.md.
 """
 
 from __future__ import annotations
@@ -22,15 +22,17 @@ from mailraft.router.core.ring import Ring
 # The nodes of each shard's replicas. The first is the preferred leader.
 Placement = Mapping[int, tuple[int, ...]]
 
-# A node whose load is within this part of its share is left alone; one outside is brought to it.
+# A node whose load is within this fraction of its fair share is not rebalanced.
 TOLERANCE = 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One change of a shard's replicas: `add` catches up and votes before `remove` goes.
+    """One change of a shard's replicas.
 
-    None: nothing to add, or to remove, since the replication factor changes.
+    The replica on `add` becomes a voter before the one on `remove` is removed.
+
+    One of the two is None if the replication factor changes.
     """
 
     shard: int
@@ -39,19 +41,19 @@ class Move:
 
 
 def place(nodes: Iterable[Node], shards: Iterable[int], replication: int) -> Placement:
-    """The first placement, as even as can be.
+    """Compute the initial placement, as balanced as possible.
 
-    Raises PlacementError if the nodes cannot hold the replicas apart.
+    Raises PlacementError if the nodes cannot satisfy the separation rules.
     """
     return _arranged(dict.fromkeys(shards, ()), nodes, replication, tolerance=0.0)
 
 
 def target(current: Placement, nodes: Iterable[Node], replication: int) -> Placement:
-    """What the current placement should become, with as few moves as can be.
+    """Compute the desired placement that needs the fewest moves from the current one.
 
-    A replica moves only if its node is gone or going, if it is not apart from the others, or to
-    bring a node whose load is outside the tolerance to its share. Raises PlacementError if the
-    nodes cannot hold the replicas apart.
+    A replica moves only if its node is gone or leaving, if it violates the separation rules, or to
+    bring a node that is outside the tolerance to its fair share. Raises PlacementError if the nodes
+    cannot satisfy the separation rules.
     """
     return _arranged(current, nodes, replication, TOLERANCE)
 
@@ -72,11 +74,10 @@ def _arranged(
 
 
 def moves(current: Placement, wanted: Placement, nodes: Iterable[Node]) -> tuple[Move, ...]:
-    """The way from one placement to another, a replica at a time.
+    """Return the sequence of single-replica moves that turns one placement into another.
 
-    Each move adds before it removes, so that no shard has fewer replicas on the way than before.
-    After each the replicas are as far apart as before it or farther. Shards with most replicas on
-    nodes that are not there come first.
+    Each move adds before it removes, so no shard temporarily loses redundancy, and no move makes a
+    shard's replicas less separated. Shards with the most replicas on missing nodes come first.
     """
     by_id = {node.id: node for node in nodes}
     urgent = sorted(wanted, key=lambda shard: (-_missing(current.get(shard, ()), by_id), shard))
@@ -88,14 +89,15 @@ def moves(current: Placement, wanted: Placement, nodes: Iterable[Node]) -> tuple
 
 
 def load(placement: Placement) -> Counter[int]:
-    """How many replicas each node holds."""
+    """Count the replicas that each node holds."""
     return Counter(node for chosen in placement.values() for node in chosen)
 
 
 def skew(placement: Placement, nodes: Iterable[Node], replication: int) -> float:
-    """The highest load of a node over its share: 1.0 is even. Nodes on their way out do not count.
+    """Return the highest ratio of a node's load to its fair share; 1.0 is perfectly balanced.
 
-    The share is by weight as far as hosts and zones allow (Topology.shares).
+    Nodes that are leaving are ignored. Shares follow the weights as far as hosts and zones allow
+    (Topology.shares).
     """
     shares = Topology(nodes, replication).shares(len(placement))
     loads = load(placement)
@@ -103,35 +105,36 @@ def skew(placement: Placement, nodes: Iterable[Node], replication: int) -> float
 
 
 def leader_skew(placement: Placement, nodes: Iterable[Node], replication: int) -> float:
-    """As skew, of preferred leaders."""
+    """Return the highest ratio of a node's preferred leaderships to its fair share of them."""
     leaders = {shard: chosen[:1] for shard, chosen in placement.items()}
     return skew(leaders, nodes, replication) * replication
 
 
 class _Placing:
-    """A placement while it is being made."""
+    """The working state of one placement computation."""
 
     def __init__(self, topology: Topology, shards: int, tolerance: float) -> None:
         self.nodes = topology.nodes
         self.chosen: dict[int, list[int]] = {}
         self.shares = topology.shares(shards)
         self._topology = topology
-        # In the order they came, as a set has none that lasts.
+        # Dicts serve as ordered sets, which keeps the result deterministic.
         self._held: dict[int, dict[int, None]] = {node: {} for node in self.nodes}
         self._takers = [node.id for node in self.nodes.values() if node.takes]
-        # Whole replicas: even is from `_floor` to `_ceiling`, bearable from `_least` to `_most`.
+        # In whole replicas, a balanced load is from `_floor` to `_ceiling`, and a tolerable one
+        # from `_least` to `_most`.
         self._floor = {node: math.floor(share) for node, share in self.shares.items()}
         self._ceiling = {node: math.ceil(share) for node, share in self.shares.items()}
         slack = {node: math.floor(tolerance * share) for node, share in self.shares.items()}
         self._least = {node: load - slack[node] for node, load in self._floor.items()}
         self._most = {node: load + slack[node] for node, load in self._ceiling.items()}
-        # Takers below each limit, for who chooses to try in this order.
+        # For each limit, the nodes that are below it. Placement tries the limits in this order.
         limits = (self._floor, self._ceiling, self._most)
         self._room = [(limit, {node for node in self._takers if limit[node]}) for limit in limits]
         self._ring = Ring({node.id: node.weight_milli for node in self.nodes.values()})
 
     def keep(self, shard: int, current: Sequence[int]) -> None:
-        """Leave replicas where they are, except what may not be there."""
+        """Keep a shard's existing replicas, except those that the rules no longer allow."""
         self.chosen[shard] = []
         for node in current:
             allowed = node in self.nodes and self._topology.apart(node, self.chosen[shard])
@@ -145,7 +148,7 @@ class _Placing:
             self._put(shard, self._make_room(shard) if node is None else node)
 
     def balance(self) -> None:
-        """Bring nodes whose load is not bearable to their share."""
+        """Bring each node whose load is outside the tolerance to its fair share."""
         for node in sorted(self._takers, key=self._fullness):
             if self._load(node) < self._least[node]:
                 self._pull(node)
@@ -163,17 +166,19 @@ class _Placing:
         return None
 
     def _make_room(self, shard: int) -> int:
-        """A node for a replica when all that may hold it are full."""
+        """Choose a node for a replica when all eligible nodes are full, by shifting another replica
+        if possible.
+        """
         allowed = [node for node in self.nodes if self._topology.apart(node, self.chosen[shard])]
         takers = [node for node in allowed if self.nodes[node].takes]
         emptied = self._shift(takers, self._most)
         if emptied is not None:
             return emptied
-        # Replicas apart count for more than the load, and than a restart that is planned.
+        # Separation matters more than balance, and more than avoiding a draining node.
         return min(takers or allowed, key=self._fullness)
 
     def _pull(self, taker: int) -> None:
-        """Fill a node up to its share from the fullest."""
+        """Move replicas from the fullest nodes to `taker` until it has its fair share."""
         fullest = [(-self._fullness(node), node) for node in self._takers if node != taker]
         heapq.heapify(fullest)
         while fullest and self._load(taker) < self._floor[taker]:
@@ -186,9 +191,10 @@ class _Placing:
                         break
 
     def _shift(self, starts: Sequence[int], limit: Mapping[int, int]) -> int | None:
-        """Take a replica from one of `starts`, by moves in a row that end below the limit.
+        """Move one replica off one of the `starts` nodes, and return that node, or None on failure.
 
-        A node without room may pass another replica on: this is an augmenting path.
+        The search finds an augmenting path: a full node may accept the replica and pass another on,
+        until a node below the limit is reached.
         """
         came: dict[int, tuple[int, int] | None] = dict.fromkeys(starts)
         unseen = sorted((node for node in self._takers if node not in came), key=self._fullness)
@@ -207,9 +213,10 @@ class _Placing:
         return None
 
     def _walk_back(self, node: int, came: Mapping[int, tuple[int, int] | None]) -> int | None:
-        """Carry out the moves that led to `node`, last first; none of them if one breaks a rule.
+        """Apply the moves of the path that ends at `node`, last first, and return the path's start.
 
-        That happens only when a shard is moved twice on the way.
+        If a move violates a rule, which happens only if the path moves one shard twice, all moves
+        are undone and None is returned.
         """
         done: list[tuple[int, int, int]] = []
         while step := came[node]:
@@ -270,8 +277,8 @@ def _steps(
     adds = [node for node in after if node not in before]
     removes = [node for node in before if node not in after]
     while adds and removes:
-        # Of two sets of replicas that are apart one turns into the other so that each one on the
-        # way is apart (exchange of bases of a matroid): the best pair is never a bad one.
+        # By the basis exchange property of matroids, one valid replica set can be turned into
+        # another through valid sets only, so the best pair never violates the rules.
         add, remove = min(
             itertools.product(adds, removes),
             key=lambda pair: (
@@ -290,7 +297,7 @@ def _steps(
 
 
 def _closeness(chosen: Collection[int], nodes: Mapping[int, Node]) -> tuple[int, int]:
-    """How many pairs share a host, and a zone: never more than a topology's rules make needed."""
+    """Count the pairs of these nodes that share a host, and the pairs that share a zone."""
     pairs = itertools.combinations([nodes[node] for node in chosen if node in nodes], 2)
     near = [(a.host_key == b.host_key, a.zone_key == b.zone_key) for a, b in pairs]
     return sum(host for host, _ in near), sum(zone for _, zone in near)

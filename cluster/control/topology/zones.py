@@ -1,7 +1,8 @@
-"""Nodes on hosts in zones, pure: which may hold replicas of one shard together, and what is fair.
+"""The separation rules for replicas across hosts and zones, and each node's fair share of replicas.
 
-Two replicas of a shard never share a host. They spread over zones as evenly as the zones have
-hosts: with zones enough, one a zone. So the loss of a zone takes as few replicas as can be.
+Two replicas of a shard never share a host. Replicas are spread over the zones as evenly as the
+zones' hosts allow, which is one per zone if there are enough zones. Losing a zone therefore loses
+as few replicas as possible.
 """
 
 from __future__ import annotations
@@ -16,12 +17,18 @@ from mailraft.v1 import cluster_pb2
 
 
 class PlacementError(ValueError):
-    """These nodes cannot hold that many replicas apart; the message says why."""
+    """The nodes cannot hold that many replicas in separate failure domains.
+
+    The message says why.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """What placement knows of a node. An empty host is one of its own, an empty zone its host's."""
+    """The properties of a node that matter for placement.
+
+    A node without a host counts as a separate host, and a host without a zone as a separate zone.
+    """
 
     id: int
     zone: str = ""
@@ -31,7 +38,7 @@ class Node:
 
     @classmethod
     def of(cls, node: cluster_pb2.Node) -> Node:
-        """A node of the cluster map. One that says no state is active, as in 0.1.0."""
+        """Convert a node of the cluster map. A node without a state, as in 0.1.0, is active."""
         state = node.state or cluster_pb2.NODE_STATE_ACTIVE
         return cls(node.id, node.zone, node.host, node.weight_milli, state)
 
@@ -45,12 +52,15 @@ class Node:
 
     @property
     def holds(self) -> bool:
-        """May keep the replicas it has. A draining node does: it is about to be restarted."""
+        """Whether the node may keep its replicas.
+
+        A draining node may, because it is only being restarted.
+        """
         return self.weight_milli > 0 and self.state in _HOLDING
 
     @property
     def takes(self) -> bool:
-        """May get replicas and leaders."""
+        """Whether the node may receive new replicas and leaderships."""
         return self.weight_milli > 0 and self.state == cluster_pb2.NODE_STATE_ACTIVE
 
 
@@ -62,9 +72,9 @@ _HOLDING = (
 
 
 class Topology:
-    """The nodes that may hold replicas, and the rules for `replication` of them.
+    """The nodes that may hold replicas, and the separation rules for a replication factor.
 
-    Raises PlacementError if the nodes cannot hold so many apart.
+    The constructor raises PlacementError if the nodes cannot satisfy the rules.
     """
 
     def __init__(self, nodes: Iterable[Node], replication: int) -> None:
@@ -77,26 +87,26 @@ class Topology:
         self._hosts = _hosts_by_zone(self.nodes.values())
         hosts = sum(map(len, self._hosts.values()))
         if replication < 1:
-            raise PlacementError(f"at least 1 replica, not {replication}")
+            raise PlacementError(f"at least 1 replica is required, not {replication}")
         if hosts < replication:
             raise PlacementError(
-                f"{replication} replicas need as many hosts: {hosts} may hold replicas"
+                f"{replication} replicas need as many hosts, but only {hosts} can hold replicas"
             )
-        # Every zone gets this many replicas of each shard, as far as it has hosts...
+        # Every zone gets this many replicas of each shard, if it has enough hosts.
         self._level = max(
             level for level in range(replication + 1) if self._placed_at(level) <= replication
         )
-        # ...and this many zones one more.
+        # This many zones get one additional replica.
         self._extra = replication - self._placed_at(self._level)
 
     def _placed_at(self, level: int) -> int:
         return sum(min(len(hosts), level) for hosts in self._hosts.values())
 
     def apart(self, node: int, others: Sequence[int]) -> bool:
-        """True if a node may hold a replica beside those of `others`, which are apart already.
+        """Return whether `node` may hold a replica of a shard whose valid replicas are on `others`.
 
-        Any replicas that are apart can be completed to `replication` that are (the allowed sets
-        are a matroid), so greedy choices never end in a corner.
+        Any valid partial set can be completed to `replication` replicas, because the valid sets
+        form a matroid. Greedy choices therefore never reach a dead end.
         """
         host, zone = self._host_of[node], self._zone_of[node]
         in_zone = 0
@@ -113,9 +123,10 @@ class Topology:
         return sum(count > self._level for count in counts.values()) < self._extra
 
     def shares(self, shards: int) -> dict[int, float]:
-        """How many replicas each node should hold: by weight, as far as the rules allow.
+        """Return how many replicas each node should hold: by weight, as far as the rules allow.
 
-        A host holds at most one of each shard; a zone what its level says, whatever it weighs.
+        A host holds at most one replica of each shard, and a zone holds the number that even
+        spreading requires, regardless of its weight.
         """
         zones = list(self._hosts.values())
         most = self._level + (1 if self._extra else 0)
@@ -153,10 +164,10 @@ def _weight(nodes: Iterable[Node]) -> int:
 def _split(
     total: float, weights: Sequence[int], floors: Sequence[int], ceilings: Sequence[int]
 ) -> list[float]:
-    """Split by weight, no part below its floor or above its ceiling.
+    """Divide `total` by weight, keeping each part between its floor and its ceiling.
 
-    Parts that break their limit are set to it and the rest is split anew: of floors and ceilings
-    first those that are off by more in sum (as CSS resolves flexible lengths, flexbox 9.7).
+    Parts that violate a limit are fixed at it and the rest is divided again. Floors or ceilings are
+    fixed first, whichever have the larger total violation, as in CSS flexbox (section 9.7).
     """
     parts: dict[int, float] = {}
     while free := [part for part in range(len(weights)) if part not in parts]:
