@@ -298,6 +298,7 @@ MOVED_MODULES = {
     "node.services.structure": "node.services.reading.structure",
     "node.services.summaries": "node.services.reading.summaries",
     "node.services.threads": "node.services.reading.threads",
+    "node.services.turns": "node.services.steps",
     "node.services.uploads": "node.services.writing.uploads",
     "node.services.waiting": "node.services.writing.waiting",
     "node.services.watch": "node.services.watching.watch",

@@ -13,7 +13,7 @@ import math
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from operator import methodcaller
-from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 import grpc
 from google.protobuf import message_factory
@@ -27,8 +27,8 @@ from mailraft.node.mailstore.errors import Refused
 from mailraft.node.peers.agreement import DigestSource
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert
-from mailraft.node.services.turns import Step
-from mailraft.v1 import cluster_pb2, common_pb2
+from mailraft.node.services.steps import Step
+from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, limits, metadata, method_policies
 from mailraft.wire.deadlines import passed_on
 from mailraft.wire.server import access, observed
@@ -115,14 +115,6 @@ class Call:
     step: Step = field(default_factory=Step)
 
 
-class Accepted(Exception):  # no error: an answer
-    """A mutation at level ACCEPTED: all that its response holds is how it was served."""
-
-    def __init__(self, served: common_pb2.Served) -> None:
-        super().__init__()
-        self.served = served
-
-
 class ReplyRoom:
     """What still fits a reply. One item always does."""
 
@@ -163,15 +155,6 @@ def bind_service(name: str, *providers: object) -> Service:
     return Service(descriptor, handlers)
 
 
-def answer_to(error: Exception, method: MethodDescriptor) -> Message:
-    """The response of a method whose handler raised; raises the MailraftError that it is."""
-    if not isinstance(error, Accepted):
-        raise to_error(error, method.full_name) from None
-    response: Any = message_factory.GetMessageClass(method.output_type)()
-    response.served.CopyFrom(error.served)
-    return cast("Message", response)
-
-
 def to_error(error: Exception, what: str) -> errors.MailraftError:
     """The error that a caller gets for an exception of a handler."""
     if isinstance(error, Refused):
@@ -206,8 +189,6 @@ def _method_handler(
                     response: Message | Ready = await handler(
                         request, _call(request, context, node)
                     )
-                except Accepted as accepted:
-                    return answer_to(accepted, method)
                 except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
                     await _fail_call(error, method, context)
                 return response

@@ -12,7 +12,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
 from mailraft.node.services import read_levels, validate
-from mailraft.node.services.base import REPLY_MAX_BYTES, Call, Handler, Service, answer_to
+from mailraft.node.services.base import REPLY_MAX_BYTES, Call, Handler, Service, to_error
 from mailraft.node.services.writing import delivery
 from mailraft.v1 import batch_pb2 as pb
 from mailraft.v1 import error_pb2
@@ -133,8 +133,8 @@ class Batch:
             room.check()
         try:
             response = await method.handler(request, call)
-        except Exception as error:  # noqa: BLE001 - to_error logs what is a bug
-            response = answer_to(error, method.descriptor)
+        except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
+            raise to_error(error, method.descriptor.full_name) from None
         serialized: bytes = response.SerializeToString()
         if method.reads:
             room.take(len(serialized))

@@ -9,12 +9,15 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections import deque
 from collections.abc import Generator, Iterator, Sequence
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from mailraft.node.common.interfaces import LiveView, View
-from mailraft.node.services.base import Call
 from mailraft.wire import errors
+
+if TYPE_CHECKING:
+    from mailraft.node.services.base import Call
 
 # A step that has taken so long ends with the message that it is at.
 STEP_S = 0.01
@@ -24,7 +27,39 @@ SHARE = 0.5
 # What they take at once before they wait: most searches are short.
 BURST_S = 0.005
 
+# A call that has gone on for so long gives way. A single delivery needs some twenty turns of the
+# loop, and may wait for a step in each.
+CALL_SLICE_S = 0.001
+
+# Calls that wait for their next step. The first has it in the next turn of the loop, alone.
+_line: deque[object] = deque()
+
 Result = TypeVar("Result")
+
+
+class Step:
+    """Of one call, and of all calls in a batch together."""
+
+    def __init__(self) -> None:
+        self._until_s = time.monotonic() + CALL_SLICE_S
+
+    async def give_way(self) -> None:
+        """To be asked between mails. Returns at once until the step has taken its time."""
+        if time.monotonic() <= self._until_s:
+            return
+        place = object()
+        _line.append(place)
+        try:
+            while True:
+                first = _line[0] is place
+                await asyncio.sleep(0)
+                if time.monotonic() <= self._until_s:  # another call of the batch had the turn
+                    return
+                if first:
+                    self._until_s = time.monotonic() + CALL_SLICE_S
+                    return
+        finally:
+            _line.remove(place)
 
 
 class SteadyView:

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.mailstore import uid_sets
 from mailraft.v1 import common_pb2, message_pb2
 from mailraft.wire import errors, limits, tokens
 
@@ -194,15 +195,10 @@ def uid_set(asked: common_pb2.UidSet, field: str) -> list[tuple[int, int]]:
 
 def uid_ranges(numbers: Sequence[int], field: str) -> list[tuple[int, int]]:
     """Ranges of UIDs, as pairs."""
-    if len(numbers) % 2 or len(numbers) > 2 * UID_RANGES_MAX:
-        raise bad(field, f"pairs, at most {UID_RANGES_MAX}")
-    pairs = list(zip(numbers[::2], numbers[1::2], strict=True))
-    previous = 0
-    for first, last in pairs:
-        if not previous < first <= last:
-            raise bad(field, "first <= last, ascending, not overlapping, from 1")
-        previous = last
-    return pairs
+    try:
+        return uid_sets.parse_range_list(numbers, UID_RANGES_MAX)
+    except ValueError as error:
+        raise bad(field, str(error)) from None
 
 
 def unique(asked: Iterable[str], field: str) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
-from mailraft.node.mailstore import rules
+from mailraft.node.mailstore import rules, uid_sets
 from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account
 from mailraft.node.mailstore.errors import bad_field, check_reply
 from mailraft.node.mailstore.maintenance import chores
@@ -39,15 +39,16 @@ def expunge(context: Context, command: command_pb2.ExpungeMessages) -> command_p
     outcome = command_pb2.ExpungeOutcome(
         not_found=selected.not_found, resume_uid=selected.resume_uid
     )
+    expunged_uids = []
     for each in selected.found:
         place = each.membership
         if command.only_deleted and (place is None or not place.deleted):
             continue
         if take_out(account, each):
             outcome.destroyed.append(each.message.message)
-        if by_uid:
-            _add_uid(outcome, each.uid)
+        expunged_uids.append(each.uid)
     if by_uid:
+        outcome.vanished.extend(uid_sets.to_range_list(expunged_uids))
         outcome.highest_modseq = account.read_mailbox(selected.mailbox).highest_modseq
     state = account.close()
     check_reply(outcome)
@@ -162,10 +163,3 @@ def forget(account: AccountChange, due_ms: int) -> bool:
 
 def expunged_row(txn: Transaction, prefix: bytes, number: int) -> record_pb2.ExpungedRecord | None:
     return txn.read(keys.expunged(prefix, number), record_pb2.ExpungedRecord)
-
-
-def _add_uid(outcome: command_pb2.ExpungeOutcome, uid: int) -> None:
-    if outcome.vanished and outcome.vanished[-1] == uid - 1:
-        outcome.vanished[-1] = uid
-    else:
-        outcome.vanished.extend((uid, uid))

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
-from mailraft.node.mailstore import rules
+from mailraft.node.mailstore import rules, uid_sets
 from mailraft.node.mailstore.accounts.account_change import AccountChange
 from mailraft.node.mailstore.errors import bad_field, limit_reached
 from mailraft.node.mailstore.messages import memberships
@@ -97,7 +96,10 @@ def edit(account: AccountChange, number: int) -> record_pb2.MessageRecord:
 
 def _by_uid(account: AccountChange, asked: command_pb2.UidSelection) -> Selection:
     queries.check_uid_validity(account.read_mailbox(asked.mailbox), asked.uid_validity)
-    pairs = _pairs(asked.ranges)
+    try:
+        pairs = uid_sets.parse_range_list(asked.ranges, rules.UID_PAIRS_PER_COMMAND_MAX)
+    except ValueError as error:
+        raise bad_field(f"ranges: {error}") from None
     selection = Selection(mailbox=asked.mailbox)
     for first, last in pairs:
         rows = queries.uid_rows(account.txn, account.prefix, asked.mailbox, first, last)
@@ -112,17 +114,3 @@ def _by_uid(account: AccountChange, asked: command_pb2.UidSelection) -> Selectio
             assert membership is not None, f"message {number} has no membership for UID {uid}"
             selection.found.append(Selected(message, uid, membership))
     return selection
-
-
-def _pairs(numbers: Sequence[int]) -> list[tuple[int, int]]:
-    if len(numbers) % 2 or len(numbers) > 2 * rules.UID_PAIRS_PER_COMMAND_MAX:
-        raise bad_field(f"ranges: must be at most {rules.UID_PAIRS_PER_COMMAND_MAX} pairs of UIDs")
-    previous = 0
-    pairs = list(zip(numbers[::2], numbers[1::2], strict=True))
-    for first, last in pairs:
-        if not previous < first <= last:
-            raise bad_field(
-                "ranges: must be ascending, must not overlap, and must start at UID 1 or higher"
-            )
-        previous = last
-    return pairs

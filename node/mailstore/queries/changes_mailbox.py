@@ -84,22 +84,6 @@ def mailbox_changes(
     return page
 
 
-def ranges(uids: Sequence[int], known: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Ascending UIDs as inclusive ranges, of those in `known` only (none: all)."""
-    found: list[tuple[int, int]] = []
-    place = 0
-    for uid in uids:
-        while place < len(known) and known[place][1] < uid:
-            place += 1
-        if known and (place == len(known) or uid < known[place][0]):
-            continue
-        if found and found[-1][1] == uid - 1:
-            found[-1] = found[-1][0], uid
-        else:
-            found.append((uid, uid))
-    return found
-
-
 def _rows(
     view: View, prefix: bytes, number: int, since: int
 ) -> Iterator[tuple[int, int, bytes | None]]:

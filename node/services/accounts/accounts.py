@@ -40,15 +40,13 @@ class Accounts:
             attributes=convert.attributes(account.attributes.items()),
             undelete_window_ms=account.undelete_window_ms,
         )
-        command = command_pb2.Command(
-            request_id=request.request_id,
-            fingerprint=mutations.fingerprint(
-                "create_account", action.SerializeToString(deterministic=True)
-            ),
-            create_account=action,
+        serialized = action.SerializeToString(deterministic=True)
+        fingerprint = mutations.fingerprint("create_account", serialized)
+        done = await mutations.change(
+            request, call, "create_account", action, request_fingerprint=fingerprint
         )
-        replica = call.node.replica_for_account(request.account_id)
-        done = await mutations.write(replica, command, request.write_options, call)
+        if done.is_pending:
+            return pb.CreateAccountResponse(served=done.served)
         return pb.CreateAccountResponse(
             state=done.state,
             served=done.served,
@@ -75,6 +73,8 @@ class Accounts:
         done = await mutations.change(
             request, call, "update_account", action, if_object=request.account.etag
         )
+        if done.is_pending:
+            return pb.UpdateAccountResponse(served=done.served)
         record = done.reply.account
         if record.doomed_mailboxes:
             replica = call.node.replica_for_account(request.account_id)

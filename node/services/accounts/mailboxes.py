@@ -48,6 +48,8 @@ async def CreateMailbox(request: pb.CreateMailboxRequest, call: Call) -> pb.Crea
         action.retention.CopyFrom(convert.retention(asked.retention))
     _check_inbox(action, call)
     done = await mutations.change(request, call, "create_mailbox", action)
+    if done.is_pending:
+        return pb.CreateMailboxResponse(served=done.served)
     return pb.CreateMailboxResponse(
         state=done.state,
         served=done.served,
@@ -74,6 +76,8 @@ async def UpdateMailbox(request: pb.UpdateMailboxRequest, call: Call) -> pb.Upda
     done = await mutations.change(
         request, call, "update_mailbox", action, if_object=request.mailbox.etag
     )
+    if done.is_pending:
+        return pb.UpdateMailboxResponse(served=done.served)
     view = call.node.replica_for_account(request.account_id).view
     words = queries.keywords_in_use(view, request.account_id, action.mailbox)
     return pb.UpdateMailboxResponse(

@@ -11,6 +11,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
+from cachetools import FIFOCache
+
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.accounts.account_change import prefix_of
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries
@@ -34,7 +36,7 @@ class Usage:
     """One a node."""
 
     def __init__(self) -> None:
-        self._counted: dict[str, _Counted] = {}
+        self._counted: FIFOCache[str, _Counted] = FIFOCache(ACCOUNTS_MAX)
 
     async def account(
         self, replica: Replica, account_id: str, call: Call
@@ -75,6 +77,4 @@ class Usage:
         known = self._counted.get(account_id)
         if known is None or known.since != since:
             known = self._counted[account_id] = _Counted(since)
-            if len(self._counted) > ACCOUNTS_MAX:
-                del self._counted[next(iter(self._counted))]
         return known

@@ -11,13 +11,13 @@ import asyncio
 from collections.abc import Callable, Iterable, MutableSequence, Sequence
 from contextlib import closing
 from copy import copy
-from itertools import chain
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.mime import message_text
 from mailraft.node.common.interfaces import View
+from mailraft.node.mailstore import uid_sets
 from mailraft.node.mailstore.errors import Refused
-from mailraft.node.mailstore.queries import changes_mailbox, filters, queries, search, search_walks
+from mailraft.node.mailstore.queries import filters, queries, search, search_walks
 from mailraft.node.mailstore.queries.threads import Threads
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import Call, ReplyRoom
@@ -229,7 +229,7 @@ def _looks_into_bodies(asked: pb.MessageFilter) -> bool:
 def _show_uids(found: search.Found, into: MutableSequence[int]) -> bytes:
     """As _show."""
     uids = [search_walks.uid_and_time(each)[0] for each in found.positions]
-    into.extend(chain.from_iterable(changes_mailbox.ranges(uids, ())))
+    into.extend(uid_sets.to_range_list(uids))
     return found.following
 
 

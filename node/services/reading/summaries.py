@@ -37,6 +37,7 @@ class Summaries:
     """Of one node, all its shards: equal records look the same to all their readers."""
 
     def __init__(self) -> None:
+        # Every listed message is looked up here, and cachetools does its lookups in Python code.
         self._kept: OrderedDict[tuple[int, bytes], _Summary] = OrderedDict()
         self._bytes = 0
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from itertools import chain
 from typing import TypeAlias
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.mailstore import uid_sets
 from mailraft.node.mailstore.queries import changes, changes_mailbox
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import Call
@@ -79,7 +79,7 @@ async def ListMailboxChanges(
     response = pb.ListMailboxChangesResponse(
         state=at.state,
         served=at.served,
-        vanished_ranges=chain.from_iterable(changes_mailbox.ranges(found.vanished, known)),
+        vanished_ranges=uid_sets.to_range_list(uid_sets.filter_by_ranges(found.vanished, known)),
         new_modseq=found.modseq,
         more=found.more,
         highest_modseq=found.mailbox.highest_modseq,

@@ -194,7 +194,7 @@ class _Stream:
                     self._end(request.account_id, None)
                 case _:
                     raise validate.bad("action", "subscribe or unsubscribe")
-        except Exception as error:  # noqa: BLE001 - to_error logs what is a bug
+        except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
             self._end(request.account_id, to_error(error, "a subscription of Watch"))
 
     async def _subscribe(self, account_id: str, asked: pb.WatchSubscribe) -> None:
@@ -269,7 +269,7 @@ class _Stream:
             del self._touched[account_id]
             try:
                 change = self._change(account_id)
-            except Exception as error:  # noqa: BLE001 - to_error logs what is a bug
+            except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
                 self._end(account_id, to_error(error, "Watch"))
                 continue
             if change is not None:

@@ -18,21 +18,18 @@ async def AppendMessages(
     request: pb.AppendMessagesRequest, call: Call
 ) -> pb.AppendMessagesResponse:
     mutations.check(request)
-    if_in_state = mutations.if_in_state(request.write_options)
+    mutations.if_in_state(request.write_options)  # Reject a malformed token before reading bodies.
     if not 1 <= len(request.messages) <= ITEMS_MAX:
         raise validate.bad("messages", f"1 to {ITEMS_MAX}")
     replica = mutations.leader(request.account_id, call)
-    command = command_pb2.Command(
-        request_id=request.request_id,
-        append=command_pb2.Append(account_id=request.account_id, if_in_state=if_in_state),
-    )
+    action = command_pb2.Append(account_id=request.account_id)
     budget, dictionary = Budget(), bodies.dictionary_at(call.node.cluster.feature_level)
     packed: list[bytes] = []
     said: list[bytes] = []
     for number, asked in enumerate(request.messages):
         await call.step.give_way()
         field = f"messages[{number}]"
-        item = command.append.items.add()
+        item = action.items.add()
         _place(asked, item, field, call)
         derived = asked.derived if asked.HasField("derived") else None
         match asked.WhichOneof("source"):
@@ -62,8 +59,10 @@ async def AppendMessages(
         said.append(b"deleted" if item.deleted else b"")
         if item.uid:
             said.append(b"uid %d" % item.uid)
-    command.fingerprint = mutations.fingerprint("append", *said)
-    done = await mutations.write(replica, command, request.write_options, call, packed)
+    fingerprint = mutations.fingerprint("append", *said)
+    done = await mutations.change(
+        request, call, "append", action, request_fingerprint=fingerprint, bodies=packed
+    )
     response = pb.AppendMessagesResponse(state=done.state, served=done.served)
     for stored in done.reply.append.messages:
         await call.step.give_way()

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 from mailraft.node.common.interfaces import Proposal
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
-from mailraft.node.services.base import Accepted, Call, to_error
+from mailraft.node.services.base import Call, to_error
 from mailraft.node.services.writing import mutations, native_parts
 from mailraft.node.services.writing.content import Budget
 from mailraft.node.services.writing.parts import Asked, Part, name_blob, parts_of, split
@@ -59,8 +59,12 @@ async def _all_parts(request: bytes, asked: list[Asked], budget: Budget, call: C
         count, made = len(asked) - first, None
         if unusual < UNUSUAL_RUNS_MAX:
             count, made = await native_parts.run(request, asked, first, budget, call)
-        unusual = 0 if made else unusual + 1
-        parts += made or await _one_by_one(asked[first : first + count], budget, call)
+        if made is None:
+            unusual += 1
+            parts += await _one_by_one(asked[first : first + count], budget, call)
+        else:
+            unusual = 0
+            parts += made
         first += count
     return [each for part in parts for each in split(part)]
 
@@ -70,7 +74,7 @@ async def _one_by_one(asked: list[Asked], budget: Budget, call: Call) -> list[Pa
     for mail in asked:
         try:
             parts += await parts_of(mail, budget, call)
-        except Exception as error:  # noqa: BLE001 - to_error logs what is a bug
+        except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
             refuse(mail[-1], to_error(error, _WHAT))
     return parts
 
@@ -122,10 +126,7 @@ async def _commit(
             if len(parts) == 1 and isinstance(outcomes[0], errors.MailraftError):
                 raise outcomes[0]  # marks the span
         _answer(parts, outcomes)
-    except Accepted as early:
-        for result in first.results:
-            result.served.CopyFrom(early.served)
-    except Exception as error:  # noqa: BLE001 - to_error logs what is a bug
+    except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
         refuse([result for part in parts for result in part.results], to_error(error, _WHAT))
 
 
@@ -135,6 +136,9 @@ def _answer(parts: list[Part], outcomes: list[mutations.Done | errors.MailraftEr
     for part, done in zip(parts, outcomes, strict=True):
         if isinstance(done, errors.MailraftError):
             refuse(part.results, done)
+        elif done.is_pending:
+            for result in part.results:
+                result.served.CopyFrom(done.served)
         elif part.blob is not None:
             part.results[0].CopyFrom(accepted(done.reply.append.messages[0], done.reply.state))
             part.results[0].served.CopyFrom(done.served)

@@ -30,6 +30,8 @@ async def ExpungeMessages(
         only_deleted=request.only_deleted,
     )
     done = await mutations.change(request, call, "expunge_messages", action, chosen.content)
+    if done.is_pending:
+        return pb.ExpungeMessagesResponse(served=done.served)
     outcome = done.reply.expunged
     return pb.ExpungeMessagesResponse(
         state=done.state,
@@ -64,6 +66,8 @@ async def UndeleteMessages(
     else:
         action = await _named(replica, asked, call)
         done = await mutations.change(request, call, "undelete_messages", action, asked=asked)
+        if done.is_pending:
+            return pb.UndeleteMessagesResponse(served=done.served)
         outcome, state, served = done.reply.undeleted, done.state, done.served
     since = asked.HasField("since")
     if not since:

@@ -17,6 +17,8 @@ async def ModifyKeywords(
     chosen = selection.chosen(request.messages)
     action = _action(request, chosen)
     done = await mutations.change(request, call, "modify_keywords", action, chosen.content)
+    if done.is_pending:
+        return pb.ModifyKeywordsResponse(served=done.served)
     outcome = done.reply.changed
     response = pb.ModifyKeywordsResponse()  # filled so in half the time that its constructor takes
     response.state = done.state

@@ -20,6 +20,8 @@ async def UpdateMemberships(
     chosen = selection.chosen(request.messages)
     action = _update(request, chosen)
     done = await mutations.change(request, call, "update_memberships", action, chosen.content)
+    if done.is_pending:
+        return pb.UpdateMembershipsResponse(served=done.served)
     outcome = done.reply.changed
     response = pb.UpdateMembershipsResponse(
         state=done.state,
@@ -54,6 +56,8 @@ async def MoveMessages(request: pb.MoveMessagesRequest, call: Call) -> pb.MoveMe
         duplicate=request.duplicate,
     )
     done = await mutations.change(request, call, "move_messages", action, chosen.content)
+    if done.is_pending:
+        return pb.MoveMessagesResponse(served=done.served)
     outcome = done.reply.mapped
     return pb.MoveMessagesResponse(
         state=done.state,
@@ -84,6 +88,8 @@ async def CopyMessages(request: pb.CopyMessagesRequest, call: Call) -> pb.CopyMe
     done = await mutations.change(
         request, call, "copy_messages", action, chosen.content, asked=asked
     )
+    if done.is_pending:
+        return pb.CopyMessagesResponse(served=done.served)
     outcome = done.reply.mapped
     return pb.CopyMessagesResponse(
         state=done.state,

@@ -11,12 +11,11 @@ from typing import Any, NamedTuple, Protocol
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import Proposal
-from mailraft.node.replica.commands import accounts_of
 from mailraft.node.replica.proposals import Committed
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, validate, write_levels
 from mailraft.node.services.accounts import clearing
-from mailraft.node.services.base import Accepted, Call
+from mailraft.node.services.base import Call
 from mailraft.node.services.writing import incarnations
 from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire import errors
@@ -33,14 +32,23 @@ class Request(Protocol):
 
 
 class Done(NamedTuple):
-    """A command that was applied and not refused."""
+    """The result of a write that succeeded: the state machine's reply and how it was served."""
 
     reply: command_pb2.Reply
     served: common_pb2.Served
 
     @property
+    def is_pending(self) -> bool:
+        """Whether the write was acknowledged at level ACCEPTED, before it was committed.
+
+        The reply is then empty, and the response to the caller must contain only `served`.
+        """
+        return not self.served.committed
+
+    @property
     def state(self) -> str:
-        return convert.state_token(self.reply.state)
+        """The account's state token after the write, or an empty string if the write is pending."""
+        return convert.state_token(self.reply.state) if self.served.committed else ""
 
 
 def check(request: Request) -> None:
@@ -74,42 +82,37 @@ async def change(
     *,
     asked: Any = None,
     if_object: str = "",
+    request_fingerprint: bytes = b"",
+    bodies: Sequence[bytes] = (),
 ) -> Done:
-    """Commits one command, whose field `name` is the action. Its fingerprint is what the action
-    says, and `content`.
+    """Commit one command on an account, and wait for the requested write acknowledgement level.
 
-    asked: what the caller said, where the action says what was made of it.
-    Preconditions are not content: a retry answers as the first time, whatever they are now.
+    `action` becomes the field `name` of the command, `if_object` is an etag precondition, and
+    `bodies` are the compressed message bodies to store. Raises the API error with which the shard
+    rejects the command.
+
+    Unless `request_fingerprint` is given, the fingerprint that identifies retries is computed from
+    `action` and `content`. If the action depends on the leader's state, pass the caller's original
+    as `requested_action` to have that hashed instead. Preconditions are not hashed, so a retry
+    receives the original reply whether or not they still hold.
     """
-    said = (action if asked is None else asked).SerializeToString(deterministic=True)
+    if not request_fingerprint:
+        serialized = (action if asked is None else asked).SerializeToString(deterministic=True)
+        request_fingerprint = fingerprint(name, serialized, content)
     command, options = command_pb2.Command(), request.write_options
-    command.request_id, command.fingerprint = request.request_id, fingerprint(name, said, content)
-    wanted = getattr(command, name)
-    wanted.CopyFrom(action)
+    command.request_id, command.fingerprint = request.request_id, request_fingerprint
+    command_action = getattr(command, name)
+    command_action.CopyFrom(action)
     state = if_in_state(options)
     if state is not None:
-        wanted.if_in_state.CopyFrom(state)
+        command_action.if_in_state.CopyFrom(state)
     if if_object:
-        wanted.if_object.CopyFrom(convert.parse_etag(if_object))
+        command_action.if_object.CopyFrom(convert.parse_etag(if_object))
     replica = call.node.replica_for_account(request.account_id)
-    return await write(replica, command, options, call)
-
-
-async def write(
-    replica: Replica,
-    command: command_pb2.Command,
-    options: common_pb2.WriteOptions,
-    call: Call,
-    packed: Sequence[bytes] = (),
-) -> Done:
-    """Commits the command and waits for its level. Raises what the shard refuses it with, and
-    Accepted.
-    """
     level = write_levels.level_of(options, call)
     if options.incarnation:
-        [account_id] = accounts_of(command)
-        await incarnations.require(command, account_id, options.incarnation, replica, call)
-    [done] = await write_all(replica, [Proposal(command, tuple(packed))], level, call)
+        await incarnations.require(command, request.account_id, options.incarnation, replica, call)
+    [done] = await write_all(replica, [Proposal(command, tuple(bodies))], level, call)
     if isinstance(done, Done):
         return done
     raise done
@@ -126,7 +129,7 @@ async def write_all(
     if level.accepted and not _needs_reply(replica, _command(proposals[0])):
         [only] = proposals
         await _accept(replica, only, call)
-        raise Accepted(write_levels.served_accepted(replica, call))
+        return [Done(command_pb2.Reply(), write_levels.served_accepted(replica, call))]
     done: list[Done | errors.MailraftError] = []
     served: dict[int, common_pb2.Served] = {}  # by log entry
     for outcome in await _propose_all(replica, proposals, call):

@@ -14,8 +14,9 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import Call, to_error
 from mailraft.node.services.writing import content, mutations
 from mailraft.node.services.writing.parts import Asked, Part
+from mailraft.node.services.writing.results import refuse
 from mailraft.v1 import delivery_pb2 as pb
-from mailraft.wire import bodies
+from mailraft.wire import bodies, errors
 
 
 async def run(
@@ -32,8 +33,8 @@ async def run(
         parts = await _parts(request, asked[first : first + count], first, checked, call)
         if parts is not None:
             budget.take(sum(checked.sizes_bytes[:]))
-    except Exception as error:  # noqa: BLE001 - parts.py finds out whose fault it is
-        to_error(error, "a run of deliveries")  # logs what is a bug
+    except errors.MailraftError:
+        # The Python implementation attributes the error to one delivery or recipient.
         return count, None
     return count, parts
 
@@ -52,12 +53,17 @@ async def _parts(
         asked, mails, made.derived[:], strict=True
     ):
         await call.step.give_way()
-        derived, thread_keys = content.finished(begun if begun.derived else None, raw)
         by_shard: dict[Replica, list[pb.RecipientResult]] = {}
         for result in results:
             by_shard.setdefault(next(leaders), []).append(result)
-        for replica, own in by_shard.items():
-            command = next(commands)
+        shard_commands = [next(commands) for _ in by_shard]
+        try:
+            derived, thread_keys = content.finished(begun if begun.derived else None, raw)
+        except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
+            # A parser bug must fail only this message: the others may be from other callers.
+            refuse(results, to_error(error, "DeliverMessages"))
+            continue
+        for (replica, own), command in zip(by_shard.items(), shard_commands, strict=True):
             deliver = command.deliver
             deliver.derived = derived
             deliver.thread_keys.extend(thread_keys)

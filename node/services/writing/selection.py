@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.mailstore import uid_sets
 from mailraft.node.services import validate
 from mailraft.v1 import common_pb2
 from mailraft.wire import limits, tokens
@@ -86,10 +87,4 @@ def modified_ids(outcome: command_pb2.ChangeOutcome) -> list[str]:
 
 def modified_ranges(outcome: command_pb2.ChangeOutcome) -> list[int]:
     """By UID: MODIFIED (RFC 7162 section 3.1.3), as pairs."""
-    found: list[int] = []
-    for uid in (each.uid for each in outcome.modified if each.uid):
-        if found and found[-1] == uid - 1:
-            found[-1] = uid
-        else:
-            found += (uid, uid)
-    return found
+    return uid_sets.to_range_list(each.uid for each in outcome.modified if each.uid)

@@ -16,7 +16,7 @@ from tests.sim.disasters.nodes import Node
 from mailraft.client import AsyncClient
 from mailraft.cluster.backup.nodes import Nodes
 from mailraft.internal.v1 import backup_service_pb2 as pb
-from mailraft.node.services.base import Call, Handler, answer_to
+from mailraft.node.services.base import Call, Handler, to_error
 from mailraft.node.services.register import services_of
 from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import bodies
@@ -62,7 +62,7 @@ class _Transport:
         try:
             reply = await handle(request, call)
         except Exception as error:  # noqa: BLE001 - as behind gRPC
-            reply = answer_to(error, method)
+            raise to_error(error, method.full_name) from None
         response = message_factory.GetMessageClass(method.output_type)
         return response.FromString(reply.SerializeToString())
 

@@ -25,7 +25,7 @@ from tests.unit.node.services.test_node import (
 
 from mailraft.node.common.interfaces import META_GROUP, node_of
 from mailraft.node.replica.shard import ReadPoint, Replica
-from mailraft.node.services import batch, turns
+from mailraft.node.services import batch, steps
 from mailraft.node.services.base import Call, Service
 from mailraft.router.aio import dispatch
 from mailraft.v1 import (
@@ -95,7 +95,7 @@ async def test_every_kind_of_item_has_a_handler() -> None:
 
 async def test_a_full_batch_says_which_reads_to_repeat(monkeypatch: pytest.MonkeyPatch) -> None:
     """The reply stays below its limit; mutations are answered all the same."""
-    monkeypatch.setattr(turns, "STEP_S", 0.0)  # several turns of the loop
+    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)  # several turns of the loop
     noise = bytes(range(256)) * 4_000  # 1,024,000 bytes
     async with running() as (_, calls):
         await calls.create(ALICE)

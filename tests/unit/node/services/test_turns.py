@@ -7,31 +7,31 @@ import asyncio
 import pytest
 from tests.unit.node.services.test_node import ALICE, BOB, MAIL, delivery, item, running
 
-from mailraft.node.services import turns
+from mailraft.node.services import steps
 from mailraft.v1 import batch_pb2, delivery_pb2
 
 
 async def test_a_call_goes_on_until_its_step_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """Then others have a turn of the loop first."""
     turned = asyncio.Event()
-    monkeypatch.setattr(turns, "STEP_S", 60.0)
-    step = turns.Step()
+    monkeypatch.setattr(steps, "CALL_SLICE_S", 60.0)
+    step = steps.Step()
     asyncio.get_running_loop().call_soon(turned.set)
     await step.give_way()
     assert not turned.is_set()
-    monkeypatch.setattr(turns, "STEP_S", 0.0)
-    await turns.Step().give_way()
+    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
+    await steps.Step().give_way()
     assert turned.is_set()
 
 
 async def test_steps_of_several_calls_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """One step in a turn of the loop, and nobody twice before everybody who waited."""
-    monkeypatch.setattr(turns, "STEP_S", 0.0)
+    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
     ran: list[tuple[int, int]] = []
     turn = 0
 
     async def work(call: int) -> None:
-        step = turns.Step()
+        step = steps.Step()
         for _ in range(5):
             await step.give_way()
             ran.append((turn, call))
@@ -46,8 +46,8 @@ async def test_steps_of_several_calls_take_turns(monkeypatch: pytest.MonkeyPatch
 
 async def test_one_who_leaves_the_line_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call that is cancelled while it waits for its step."""
-    monkeypatch.setattr(turns, "STEP_S", 0.0)
-    gone, stays = (asyncio.create_task(turns.Step().give_way()) for _ in "12")
+    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
+    gone, stays = (asyncio.create_task(steps.Step().give_way()) for _ in "12")
     await asyncio.sleep(0)
     gone.cancel()
     async with asyncio.timeout(5):
@@ -61,18 +61,18 @@ async def test_many_mails_of_one_call_let_others_go_on(
 ) -> None:
     """Appended, delivered, or delivered by the calls of a batch: a turn for others at each."""
     count, asked = 20, 0
-    real = turns.Step.give_way
+    real = steps.Step.give_way
 
-    async def counted(step: turns.Step) -> None:
+    async def counted(step: steps.Step) -> None:
         nonlocal asked
         asked += 1
         await real(step)
 
-    monkeypatch.setattr(turns, "STEP_S", 0.0)
+    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
     async with running() as (_, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
-        monkeypatch.setattr(turns.Step, "give_way", counted)
+        monkeypatch.setattr(steps.Step, "give_way", counted)
         deliveries = [delivery(MAIL, ALICE, BOB) for _ in range(count)]
         if batched:
             request = batch_pb2.ExecuteRequest()
