@@ -1,1 +1,1 @@
-"""The native core: C++ that does the usual work of a node faster (docs/decisions/0026)."""
+"""The native core: an optional C++ fast path for a node's most common work (decision 0026)."""

@@ -1,5 +1,6 @@
-"""Identifies a build of the native core. setup.py runs this file, so it imports only the standard
-library.
+"""Identifies a build of the native core.
+
+setup.py runs this file, so it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -11,21 +12,22 @@ SOURCES = Path(__file__).with_name("core")
 
 
 def source_digest(folder: Path = SOURCES) -> str:
-    """Returns a hash of the C++ sources; empty if there are none, as in an installed wheel."""
+    """Return a hash of the C++ sources, or an empty string if they are absent, as in a wheel."""
     files = sorted([*folder.rglob("*.cpp"), *folder.rglob("*.h")])
     digests = b"".join(hashlib.sha256(each.read_bytes()).digest() for each in files)
     return hashlib.sha256(digests).hexdigest() if files else ""
 
 
 def build_id(version: str) -> str:
-    """Returns the string that is compiled into the library."""
+    """Return the build id to compile into the library: the package version and a source hash."""
     return f"{version}/{source_digest()}"
 
 
 def is_current(built: str, version: str, folder: Path = SOURCES) -> bool:
-    """Returns whether a library with this build id belongs to the installed code.
+    """Return whether a library with the build id `built` matches the installed code.
 
-    The sources are compared too, because a checkout can change without a new installation.
+    The sources are compared as well as the version, because a checkout can change without being
+    reinstalled.
     """
     built_version, _, built_digest = built.partition("/")
     return built_version == version and source_digest(folder) in ("", built_digest)

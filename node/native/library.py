@@ -1,7 +1,8 @@
-"""Loads the native core, which the package builds from core/ where there is a compiler.
+"""Loads the native core, which is built from core/ if a C++ compiler is present at install.
 
-Its functions are pure, and run without the GIL. Each answers None for input that is unusual, and
-where there is no core: then the Python code does the work, which is the rule for both.
+Its functions are pure and run without the GIL. Each returns None if the native core is unavailable
+or does not support the input. The caller then uses the Python implementation, which is the
+reference for both.
 """
 
 from __future__ import annotations
@@ -47,41 +48,55 @@ class _Output(ctypes.Structure):
 
 
 class Core:
-    """The library at a path. why_not: why it is not used; empty if it is."""
+    """The ctypes binding of the native core's shared library.
+
+    `unavailable_reason` explains why the library is not used, and is empty if it is in use.
+    """
 
     def __init__(self, path: Path) -> None:
         self.why_not = ""
         self.load(path)
 
     def load(self, path: Path, *, check_build: bool = True) -> None:
-        """check_build: False for a library that setup.py did not build, such as a sanitized one."""
+        """Load the shared library at `path`, or record why it cannot be used.
+
+        Pass check_build=False for a library that setup.py did not build, such as one with
+        sanitizers.
+        """
         if not path.exists():
-            self.why_not = "no C++17 compiler built it when mailraft was installed"
+            self.why_not = (
+                "the library was not built because no C++17 compiler was present during "
+                "installation"
+            )
             return
         try:
             self._library = ctypes.CDLL(str(path))
         except OSError as error:
-            self.why_not = f"it cannot be loaded: {error}"
+            self.why_not = f"the library cannot be loaded: {error}"
             return
-        # The core applies log entries. With the rules of another version it could write other
-        # bytes than the Python code on the other replicas.
+        # The native core applies log entries. A build from another version could write different
+        # bytes than the Python code on other replicas.
         if check_build and not _is_current(self._library):
-            self.why_not = "it was built from another version: install mailraft again"
+            self.why_not = "the library was built from another version; reinstall mailraft"
             return
         for name, arguments in _ARGUMENTS.items():
             function = getattr(self._library, f"mailraft_{name}")
             function.argtypes, function.restype = arguments, _Output
-        self._free = ctypes.PyDLL(str(path)).mailraft_free  # too short to give up the GIL for
+        # This call is too short to be worth releasing the GIL.
+        self._free = ctypes.PyDLL(str(path)).mailraft_free
         self._free.argtypes, self._free.restype = (ctypes.c_void_p,), None
         self.why_not = ""
 
     @property
     def name(self) -> str:
-        """Which core runs."""
+        """The name of the implementation in use: "native" or "python"."""
         return "python" if self.why_not else "native"
 
     def apply(self, payload: bytes, rows: NativeRows) -> NativeApplied | None:
-        """What the commands of an entry do to these rows, or which others they need."""
+        """Apply the commands of a log entry to `rows`, without writing anything.
+
+        The result contains either the rows to write or the keys of further rows that are needed.
+        """
         if self.why_not:
             return None
         given = rows.SerializeToString()
@@ -89,14 +104,17 @@ class Core:
         return None if made is None else NativeApplied.FromString(made)
 
     def check(self, request: bytes, first: int) -> NativeChecked | None:
-        """The run of usual deliveries that begins at `first` in a DeliverMessagesRequest."""
+        """Validate the consecutive fast-path deliveries of a request, starting at index `first`.
+
+        `request` is a serialized DeliverMessagesRequest.
+        """
         if self.why_not:
             return None
         made = self._take(self._library.mailraft_check(request, len(request), first))
         return None if made is None else NativeChecked.FromString(made)
 
     def commands(self, request: bytes, opened: NativeOpened) -> NativeCommands | None:
-        """Of a run that check() has answered."""
+        """Build the shard commands for the deliveries that check_deliveries() accepted."""
         run = opened.SerializeToString()
         made = self._take(self._library.mailraft_commands(request, len(request), run, len(run)))
         return None if made is None else NativeCommands.FromString(made)
@@ -108,7 +126,7 @@ class Core:
         return None if made is None else NativeDerived.FromString(made)
 
     def results(self, reply: bytes) -> NativeResults | None:
-        """reply: a DeliverReply."""
+        """Convert a serialized DeliverReply to a serialized RecipientResult per recipient."""
         if self.why_not:
             return None
         made = self._take(self._library.mailraft_results(reply, len(reply)))
@@ -117,7 +135,7 @@ class Core:
     def _take(self, output: _Output) -> bytes | None:
         if output.status != _DONE:
             if output.status != _UNUSUAL:
-                log.error("the native core failed; Python does this work instead")
+                log.error("the native core failed; falling back to the Python implementation")
             return None
         try:
             made: bytes = output.data[: output.size]
@@ -128,7 +146,7 @@ class Core:
 
 def _is_current(library: ctypes.CDLL) -> bool:
     function = getattr(library, "mailraft_build_id", None)
-    if function is None:  # built before 0.5.0
+    if function is None:  # The library was built before 0.5.0.
         return False
     function.argtypes, function.restype = (), ctypes.c_char_p
     try:

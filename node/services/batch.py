@@ -1,4 +1,4 @@
-"""BatchService: many unary calls in one, each with its own result."""
+"""BatchService, which executes many unary calls in one RPC, each with its own result."""
 
 from __future__ import annotations
 
@@ -21,35 +21,35 @@ from mailraft.wire.server import observed
 from mailraft.wire.server.ready import Ready, tag
 from mailraft.wire.varints import varint
 
-# How results begin in the response, and what each may hold in a result.
+# The protobuf tags of ExecuteResponse.results and of each field of a BatchResult.
 _RESULT = tag(pb.ExecuteResponse.DESCRIPTOR.fields_by_name["results"])
 _RESULTS = {field.name: tag(field) for field in pb.BatchResult.DESCRIPTOR.fields}
-# What answers in place of a read that the reply has no room for.
+# The result that replaces a read response which does not fit in the batch response.
 _FULL = pb.BatchResult(error=errors.ReplyFullError().to_status()).SerializeToString()
-_FIELD_BYTES = 8  # around a result
+_FIELD_BYTES = 8  # An upper bound on the framing overhead of one result.
 
 
 class _Method(NamedTuple):
     descriptor: MethodDescriptor
     handler: Handler
     reads: bool
-    path: str  # as spans and metrics have it
+    path: str  # The method name that is used in spans and metrics.
 
 
 @dataclass(slots=True)
 class _Item:
-    """One call of a batch, and its outcome."""
+    """One call in a batch, and its result."""
 
     name: str
-    request: Any  # None: it holds none
+    request: Any  # None if the batch item contains no request.
     traceparent: str
     reads: bool
-    result: bytes = b""  # a BatchResult
+    result: bytes = b""  # A serialized BatchResult.
 
 
 class Batch:
     def __init__(self, services: Iterable[Service]) -> None:
-        """services: those whose methods a batch may call."""
+        """Create the handler for batches that may call the methods of the given services."""
         by_request = {
             method.input_type.full_name: _Method(
                 method,
@@ -66,9 +66,9 @@ class Batch:
             self._methods[field.name] = by_request[field.message_type.full_name]
 
     async def Execute(self, request: pb.ExecuteRequest, call: Call) -> Ready:
-        """An ExecuteResponse."""
+        """Execute all calls of a batch, and return the serialized ExecuteResponse."""
         if not 1 <= len(request.items) <= limits.BATCH_ITEMS_MAX:
-            raise validate.bad("items", f"1 to {limits.BATCH_ITEMS_MAX}")
+            raise validate.bad("items", f"must contain 1 to {limits.BATCH_ITEMS_MAX} items")
         room = _Room()
         items: list[_Item] = []
         reads: list[_Item] = []
@@ -93,8 +93,11 @@ class Batch:
         return Ready([_field(_RESULT, item.result) for item in items])
 
     async def _read(self, reads: Sequence[_Item], call: Call, room: _Room) -> None:
-        """Most reads wait for nothing but what they wait for together. So they run one after the
-        other, which costs less than a task for each; beside one that waits the next goes on.
+        """Execute the read calls of a batch.
+
+        Most reads wait only for the read index that they share, so one task runs them in sequence,
+        which is cheaper than a task per read. Whenever a read has to wait, another task continues
+        with the rest.
         """
         asked = (item.request for item in reads)
         together = await read_levels.with_read_indexes(asked, call)
@@ -113,7 +116,7 @@ class Batch:
         code = 0
         try:
             if item.request is None:
-                raise validate.bad("items", "each holds one request")
+                raise validate.bad("items", "each item must contain a request")
             method = self._methods[item.name]
             if item.traceparent:
                 with tracing.below(item.traceparent, method.path):
@@ -142,7 +145,7 @@ class Batch:
 
 
 class _Room:
-    """Bytes that the reads of one batch may still answer."""
+    """The number of response bytes that the reads of one batch may still use."""
 
     def __init__(self) -> None:
         self._left_bytes = REPLY_MAX_BYTES
@@ -159,8 +162,10 @@ class _Room:
 
 
 def _shorten(items: Sequence[_Item]) -> None:
-    """Cuts the reply to its limit, from the last item on: reads first (REPLY_FULL), then mutations.
-    Those are done, so COMMIT_UNKNOWN has the caller repeat them by request_id.
+    """Replace results with errors, last item first, until the response fits its size limit.
+
+    Reads are replaced first, with REPLY_FULL. Writes have already been executed, so they are
+    replaced with COMMIT_UNKNOWN, which makes the client retry with the same request_id.
     """
     over = sum(len(item.result) + _FIELD_BYTES for item in items) - limits.RPC_MAX_BYTES
     for reads in (True, False):
@@ -176,19 +181,19 @@ def _shorten(items: Sequence[_Item]) -> None:
 
 
 def _done(request: Any) -> bytes:
-    """What answers in place of a mutation that the reply has no room for."""
+    """Return the COMMIT_UNKNOWN result for a write whose response does not fit in the batch."""
     detail = error_pb2.CommitUnknown(request_id=getattr(request, "request_id", b""))
     error = errors.CommitUnknownError(limits.NO_ROOM, detail=detail)
     return pb.BatchResult(error=error.to_status()).SerializeToString()
 
 
 def _field(begin: bytes, message: bytes) -> bytes:
-    """A message as a field of another."""
+    """Encode a serialized message as a length-delimited protobuf field with the given tag."""
     return begin + varint(len(message)) + message
 
 
 def _check_counts(items: Sequence[_Item]) -> None:
-    """Mutations are always answered, so what they answer is bounded beforehand."""
+    """Raise BAD_FIELD if the writes of a batch could produce an oversized response."""
     delivery.check_counts(
         each.recipients[:]
         for item in items
@@ -197,4 +202,6 @@ def _check_counts(items: Sequence[_Item]) -> None:
     )
     appended = sum(len(item.request.messages) for item in items if item.name == "append_messages")
     if appended > validate.RECIPIENTS_PER_CALL_MAX:
-        raise validate.bad("items", f"at most {validate.RECIPIENTS_PER_CALL_MAX} appended messages")
+        raise validate.bad(
+            "items", f"must append at most {validate.RECIPIENTS_PER_CALL_MAX} messages in total"
+        )

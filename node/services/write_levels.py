@@ -1,6 +1,7 @@
-"""Write levels: how durable a write is before it is answered (mailraft.v1.AckLevel).
+"""Write acknowledgement levels: how durable a write must be before the client gets a response.
 
-The level tunes the waiting, never the order: all writes go through one log a shard.
+The levels are the values of mailraft.v1.AckLevel. A level changes only when the response is sent,
+never the order of writes, because all writes of a shard go through one log.
 """
 
 from __future__ import annotations
@@ -23,29 +24,36 @@ _NAMES = {level: name for name, level in common_pb2.AckLevel.items()}
 
 @dataclass(frozen=True, slots=True)
 class WriteLevel:
-    """What a write asked for. `need` is what it takes beyond a majority, None: nothing."""
+    """The acknowledgement level that a write requested.
+
+    `need` is the durability requirement beyond a majority of replicas, or None if there is none.
+    """
 
     asked: common_pb2.AckLevel.ValueType
     need: Need | None = None
 
     @property
     def accepted(self) -> bool:
-        """Whether it is answered before it is committed."""
+        """Whether the response is sent before the write is committed (level ACCEPTED)."""
         return self.asked == common_pb2.ACK_LEVEL_ACCEPTED
 
     def check(self, replica: Replica) -> None:
-        """Refuse on arrival what cannot be met now. Raises as Replica.check_contact."""
+        """Reject a write before proposing it if too few replicas are reachable for this level."""
         if self.need is not None:
             replica.check_contact(self.need)
 
     async def reached(
         self, replica: Replica, committed: Committed, call: Call
     ) -> common_pb2.Served:
-        """How a committed command was served, once its level is met, or cannot be in time."""
+        """Wait until a committed command meets this level, or until the deadline.
+
+        Returns the `served` field of the response, which states the level that was met.
+        """
         served = _served(replica, self.asked, call)
         served.committed, served.index = True, committed.index
         if self.accepted:
-            served.ack_met = common_pb2.ACK_LEVEL_QUORUM  # and more than was asked for
+            # This is stronger than the requested level.
+            served.ack_met = common_pb2.ACK_LEVEL_QUORUM
         if self.need is None:
             return served
         index, deadline_s = committed.index, call.deadline_s
@@ -57,7 +65,7 @@ class WriteLevel:
 
 
 def allowed(policy: cluster_pb2.LevelPolicy) -> list[common_pb2.AckLevel.ValueType]:
-    """What GetCapabilities answers."""
+    """Return the write acknowledgement levels that the cluster's policy allows."""
     known = [level for level in common_pb2.AckLevel.values() if level]
     if not policy.allow_accepted:
         known.remove(common_pb2.ACK_LEVEL_ACCEPTED)
@@ -69,21 +77,32 @@ def default(policy: cluster_pb2.LevelPolicy) -> common_pb2.AckLevel.ValueType:
 
 
 def check(options: common_pb2.WriteOptions) -> None:
-    """Raises BAD_FIELD for an unknown level, and for `replicas` without REPLICAS."""
+    """Raise BAD_FIELD for an unknown level, or unless `replicas` is set exactly for REPLICAS."""
     if options.ack not in _NAMES:
-        raise validate.bad("write_options.ack", f"{options.ack} is no level")
+        raise validate.bad(
+            "write_options.ack", f"{options.ack} is not a valid acknowledgement level"
+        )
     if (options.ack == common_pb2.ACK_LEVEL_REPLICAS) != bool(options.replicas):
-        what = "how many" if not options.replicas else f"must be 0 with {_NAMES[options.ack]}"
+        what = (
+            "is required with ACK_LEVEL_REPLICAS"
+            if not options.replicas
+            else f"must be 0 with {_NAMES[options.ack]}"
+        )
         raise validate.bad("write_options.replicas", what)
 
 
 def level_of(options: common_pb2.WriteOptions, call: Call) -> WriteLevel:
-    """The level that is asked for, the cluster's default filled in. Raises LEVEL_NOT_ALLOWED."""
+    """Return the requested write acknowledgement level, or the cluster's default.
+
+    Raises LEVEL_NOT_ALLOWED if the cluster's policy forbids the level.
+    """
     policy = call.node.policy()
     asked = options.ack or default(policy)
     match asked:
         case common_pb2.ACK_LEVEL_ACCEPTED if not policy.allow_accepted:
-            raise errors.LevelNotAllowedError("the cluster's settings do not allow ACCEPTED")
+            raise errors.LevelNotAllowedError(
+                "the write acknowledgement level ACCEPTED is disabled in the cluster settings"
+            )
         case common_pb2.ACK_LEVEL_REPLICAS:
             return WriteLevel(asked, at_least(options.replicas))
         case common_pb2.ACK_LEVEL_EACH_ZONE:
@@ -94,11 +113,11 @@ def level_of(options: common_pb2.WriteOptions, call: Call) -> WriteLevel:
             return _plain(asked)
 
 
-_plain = functools.lru_cache(maxsize=16)(WriteLevel)  # of nearly every write
+_plain = functools.lru_cache(maxsize=16)(WriteLevel)  # Almost every write uses one of these.
 
 
 def served_accepted(replica: Replica, call: Call) -> common_pb2.Served:
-    """Of a command that is on this disk, and not committed yet."""
+    """Return the `served` field for a write that is on the leader's disk but not yet committed."""
     served = _served(replica, common_pb2.ACK_LEVEL_ACCEPTED, call)
     served.replicas = 1
     return served
@@ -114,7 +133,7 @@ def _served(
     return served
 
 
-@functools.lru_cache(maxsize=1024)  # copied in a third of the time that it takes to make
+@functools.lru_cache(maxsize=1024)  # Copying a cached message is faster than building one.
 def _served_by(
     asked: common_pb2.AckLevel.ValueType, group: GroupId, replica: ReplicaId, node: str, epoch: int
 ) -> common_pb2.Served:
@@ -131,7 +150,7 @@ def _served_by(
 
 
 def _zone_of(replica: ReplicaId, call: Call) -> str:
-    """A node without a zone is one of its own."""
+    """Return the zone of a replica's node. A node without a zone counts as its own zone."""
     number = node_of(replica)
     for peer in call.node.cluster.peers():
         if peer.node == number:

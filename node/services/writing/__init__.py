@@ -1,1 +1,1 @@
-"""Calls that add, change and remove messages."""
+"""RPC handlers that add, modify and remove messages."""

@@ -1,4 +1,4 @@
-"""AppendMessages: messages of one account, all or none."""
+"""The AppendMessages RPC, which adds several messages to one account atomically."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def AppendMessages(
     mutations.check(request)
     mutations.if_in_state(request.write_options)  # Reject a malformed token before reading bodies.
     if not 1 <= len(request.messages) <= ITEMS_MAX:
-        raise validate.bad("messages", f"1 to {ITEMS_MAX}")
+        raise validate.bad("messages", f"must contain 1 to {ITEMS_MAX} messages")
     replica = mutations.leader(request.account_id, call)
     action = command_pb2.Append(account_id=request.account_id)
     budget, dictionary = Budget(), bodies.dictionary_at(call.node.cluster.feature_level)
@@ -54,7 +54,7 @@ async def AppendMessages(
                 item.derived = blob.derived
                 said.append(blob.sha256)
             case _:
-                raise validate.bad(field, "content or blob_id")
+                raise validate.bad(field, "either content or blob_id must be set")
         said.append(mutations.placement(item.targets, item.keywords, item.internal_time_ms))
         said.append(b"deleted" if item.deleted else b"")
         if item.uid:
@@ -77,7 +77,7 @@ async def AppendMessages(
 
 
 def _place(asked: pb.AppendItem, item: command_pb2.AppendItem, field: str, call: Call) -> None:
-    """Where the message goes, and how it is marked."""
+    """Validate a message's mailboxes, flags, time and UID, and copy them into the command."""
     item.targets.extend(validate.targets(asked.targets, f"{field}.targets"))
     item.keywords.extend(validate.keywords(asked.keywords, f"{field}.keywords"))
     internal_time.copy_into(item, asked, call)

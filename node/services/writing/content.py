@@ -1,9 +1,9 @@
-"""Prepares the bytes of a new mail: verifies, hashes and compresses them, and reads the header.
+"""Prepares a new message for storage: verifies, hashes, compresses and parses it.
 
-What a caller compressed is verified and kept as it is, if it used the dictionary that bodies of
-that size are stored with; else it is compressed anew, as what comes raw is compressed here. A
-`derived` of the caller counts only if it was made by this very version of the parser and is small
-enough; otherwise it is made here, from the bytes.
+Content that the client compressed is verified and stored unchanged if it uses the dictionary that
+the node would use for its size. Otherwise it is compressed again, like raw content. Metadata that
+the client parsed (`derived`) is used only if its parser version is known and it is small enough.
+Otherwise the node parses the message itself.
 """
 
 from __future__ import annotations
@@ -27,29 +27,34 @@ from mailraft.node.services.mime.derive import (
 from mailraft.v1 import delivery_pb2, error_pb2, message_pb2
 from mailraft.wire import bodies, errors, limits
 
-# Above this hashing and compressing would hold up every other call of the node: another thread does
-# it, without the interpreter's lock.
+# Larger messages are hashed and compressed in a worker thread, which releases the GIL, so that they
+# do not block the event loop.
 INLINE_MAX_BYTES = 128 * 1024
-# Uncompressed, of one call: 4 MiB of zeros compressed would be gigabytes.
+# The limit on the total decompressed size of one call. Without it, 4 MiB of compressed zeros could
+# expand to gigabytes.
 CONTENT_PER_CALL_MAX_BYTES = 64 * 1024 * 1024
 _SHA256_BYTES = 32
 
-# The fields of a Zstd: data, size, SHA-256, dictionary. Without a hash the data are raw.
+# The fields of a Zstd message: data, size, SHA-256 and dictionary. If the hash is empty, the data
+# is not compressed.
 Given = tuple[bytes, int, bytes, int]
-Opened = tuple[bytes, bytes, bytes]  # raw, packed, SHA-256
+Opened = tuple[bytes, bytes, bytes]  # The raw bytes, the compressed bytes and the SHA-256 hash.
 
 
 class Prepared(NamedTuple):
-    """A body as a command carries it."""
+    """A compressed message body with the metadata that a command needs to store it."""
 
     packed: bytes
     size_bytes: int
     sha256: bytes
     derived: bytes
-    thread_keys: list[int]  # what threads it, read from `derived`
+    thread_keys: list[int]  # The hashed message ids from `derived`, for threading.
 
     def fill(self, mail: command_pb2.Deliver | command_pb2.AppendItem, ordinal: int) -> None:
-        """ordinal: which of the command's bodies it is."""
+        """Copy the body's sizes, hash and metadata into a delivery or an append item.
+
+        `ordinal` is the index of this body among the bodies of the command.
+        """
         body = mail.body
         body.ordinal, body.size_bytes = ordinal, self.size_bytes
         body.stored_bytes, body.sha256 = len(self.packed), self.sha256
@@ -58,14 +63,16 @@ class Prepared(NamedTuple):
 
 
 class Budget:
-    """How many bytes one call may still unpack."""
+    """The number of decompressed message bytes that one call may still process."""
 
     def __init__(self) -> None:
         self._left_bytes = CONTENT_PER_CALL_MAX_BYTES
 
     def take(self, size_bytes: int) -> None:
         if size_bytes > self._left_bytes:
-            raise errors.OverloadedError("the mails of this call are too large together")
+            raise errors.OverloadedError(
+                "the total size of the messages in this call is too large; send fewer per call"
+            )
         self._left_bytes -= size_bytes
 
 
@@ -76,8 +83,10 @@ async def prepare(
     field: str,
     dictionary: int,
 ) -> Prepared:
-    """dictionary: what all replicas have (dictionary_at). Raises BAD_FIELD, MESSAGE_TOO_LARGE,
-    CONTENT_MISMATCH; OVERLOADED: the budget is spent.
+    """Validate, hash, compress and parse the content of a new message.
+
+    `dictionary` is the compression dictionary that all replicas support. Raises BAD_FIELD,
+    MESSAGE_TOO_LARGE, CONTENT_MISMATCH, or OVERLOADED if the call's budget is exhausted.
     """
     match content.WhichOneof("encoding"):
         case "raw":
@@ -92,11 +101,14 @@ async def prepare(
                 zstd.dictionary,
             )
             if len(sha256) != _SHA256_BYTES:
-                raise validate.bad(f"{field}.zstd.sha256", "32 bytes")
+                raise validate.bad(f"{field}.zstd.sha256", "must be 32 bytes long")
             if used > bodies.MAIL_DICTIONARY:
-                raise validate.bad(f"{field}.zstd.dictionary", "is not known here")
+                raise validate.bad(
+                    f"{field}.zstd.dictionary",
+                    "this node does not support the compression dictionary",
+                )
         case _:
-            raise validate.bad(field, "raw or zstd")
+            raise validate.bad(field, "either raw or zstd must be set")
     if not size_bytes:
         raise validate.bad(field, "must not be empty")
     if size_bytes > limits.MESSAGE_MAX_BYTES:
@@ -109,8 +121,12 @@ async def prepare(
 
 
 def derived_of(given: message_pb2.Derived | None, raw: bytes) -> tuple[bytes, list[int]]:
-    """A Derived of at most DERIVED_MAX_BYTES, and the keys that thread its message."""
-    # Callers that were written for an earlier release name its version.
+    """Return a message's serialized metadata (Derived) and its thread keys.
+
+    The metadata that the client supplied is used if it is valid and at most DERIVED_MAX_BYTES long.
+    Otherwise `raw` is parsed.
+    """
+    # Clients that were written for an earlier release send that release's parser version.
     if given is not None and 1 <= given.parser_version <= PARSER_VERSION:
         serialized = given.SerializeToString(deterministic=True)
         if len(serialized) <= DERIVED_MAX_BYTES:
@@ -119,7 +135,10 @@ def derived_of(given: message_pb2.Derived | None, raw: bytes) -> tuple[bytes, li
 
 
 def finished(begun: NativeDerived | None, raw: bytes) -> tuple[bytes, list[int]]:
-    """As derived_of, from what the native core has read."""
+    """Return a message's serialized metadata and thread keys, given the native core's result.
+
+    The Python parser completes a partial native result, or parses `raw` if there is none.
+    """
     if begun is not None and is_complete(begun):
         return begun.derived, [*map(threads.key_of, begun.thread_ids[:])]
     made = derive(raw) if begun is None else completed(begun, raw)
@@ -128,8 +147,8 @@ def finished(begun: NativeDerived | None, raw: bytes) -> tuple[bytes, list[int]]
 
 def _too_large(size_bytes: int) -> errors.MessageTooLargeError:
     return errors.MessageTooLargeError(
-        f"a message of {size_bytes} bytes: at most {limits.MESSAGE_MAX_BYTES} in a call, up to "
-        f"{limits.UPLOAD_MAX_BYTES} by BlobService.UploadBlob",
+        f"the message has {size_bytes} bytes, but the limit is {limits.MESSAGE_MAX_BYTES} "
+        f"bytes in a call and {limits.UPLOAD_MAX_BYTES} bytes with BlobService.UploadBlob",
         detail=error_pb2.MessageTooLarge(
             size_bytes=size_bytes,
             max_bytes=limits.MESSAGE_MAX_BYTES,
@@ -144,7 +163,10 @@ def _prepare(given: Given, derived: message_pb2.Derived | None, dictionary: int)
 
 
 def opened(given: Given, dictionary: int) -> Opened:
-    """Of content whose fields are checked. Raises CONTENT_MISMATCH."""
+    """Return the raw bytes, the compressed bytes and the SHA-256 hash of a message's content.
+
+    Raises CONTENT_MISMATCH if compressed content does not match its declared size or hash.
+    """
     data, size_bytes, sha256, used = given
     dictionary = bodies.suited(dictionary, size_bytes)
     if not sha256:
@@ -154,8 +176,8 @@ def opened(given: Given, dictionary: int) -> Opened:
     except bodies.BodyCorruptError as error:
         raise errors.ContentMismatchError(str(error)) from None
     if hashlib.sha256(raw).digest() != sha256:
-        raise errors.ContentMismatchError("the content has another sha256 than declared")
-    # A frame that is no smaller than the bytes only costs its readers time.
+        raise errors.ContentMismatchError("the content does not match its declared sha256")
+    # A compressed frame that is not smaller than the raw bytes would only slow down readers.
     if used == dictionary and len(data) < len(raw):
         return raw, bodies.pack_zstd(data, used), sha256
     return raw, bodies.pack(raw, dictionary), sha256

@@ -1,12 +1,13 @@
-"""DeliverMessages: many mails for many accounts of many shards, an answer for each recipient.
+"""The DeliverMessages RPC, which delivers messages to many accounts, with a result for each.
 
-A delivery becomes a command in each shard that its recipients are in, or several if they are many.
-All commands of the call are proposed at once: what arrives during one flush is one log entry.
+A delivery becomes one command in each shard that has recipients of it, or several commands if there
+are many recipients. All commands of a call are proposed together, so that they can share a log
+entry.
 
-Whose fault it is decides who is refused. The form of the call (counts, options) refuses the call.
-A delivery's request_id, content or number of recipients, or an account that it lists twice, refuse
-that delivery: the others may come from other callers, since clients and routers regroup them. A
-recipient's own fields, its account, its shard refuse that recipient.
+An error affects only the party that caused it. Invalid counts or options reject the call. An
+invalid request_id, content or recipient list rejects only that delivery, because clients and
+routers batch the deliveries of different callers. An error in a recipient's fields, account or
+shard rejects only that recipient.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ from mailraft.wire import errors, limits, tracing
 from mailraft.wire.server import observed
 
 _WHAT = "DeliverMessages"
-# After so many runs in a row that it left to Python, the native core is not asked again.
+# After this many consecutive groups of deliveries have fallen back to Python, the native core is
+# not used for the rest of the call.
 UNUSUAL_RUNS_MAX = 4
 
 
@@ -52,7 +54,10 @@ async def DeliverMessages(
 
 
 async def _all_parts(request: bytes, asked: list[Asked], budget: Budget, call: Call) -> list[Part]:
-    """In the order of the deliveries. What cannot be delivered is refused."""
+    """Return the shard commands for all deliveries of a call, in the order of the deliveries.
+
+    Invalid deliveries and recipients get an error in their results instead of a command.
+    """
     parts: list[Part] = []
     first = unusual = 0
     while first < len(asked):
@@ -88,14 +93,14 @@ async def _commit_all(
         refuse([result for part in parts for result in part.results], error)
         return
     commits = [_commit(each, level, budget, call) for each in _grouped(parts, level)]
-    if len(commits) == 1:  # a task of its own would only cost
+    if len(commits) == 1:  # Avoid the overhead of creating a task.
         await commits[0]
     else:
         await asyncio.gather(*commits)
 
 
 def _grouped(parts: list[Part], level: write_levels.WriteLevel) -> Iterable[list[Part]]:
-    """All commands of a shard together, unless some need steps or spans of their own."""
+    """Group the commands by shard, unless any command needs separate handling or its own span."""
     if (
         level.accepted
         or tracing.recorded()
@@ -111,7 +116,7 @@ def _grouped(parts: list[Part], level: write_levels.WriteLevel) -> Iterable[list
 async def _commit(
     parts: list[Part], level: write_levels.WriteLevel, budget: Budget, call: Call
 ) -> None:
-    """Commits one group of commands, and says in the results what became of them."""
+    """Commit one group of commands, and record each recipient's outcome in its result."""
     first = parts[0]
     try:
         if first.blob is not None:
@@ -124,7 +129,7 @@ async def _commit(
             proposals = [Proposal(part.command, part.packed) for part in parts]
             outcomes = await mutations.write_all(first.replica, proposals, level, call)
             if len(parts) == 1 and isinstance(outcomes[0], errors.MailraftError):
-                raise outcomes[0]  # marks the span
+                raise outcomes[0]  # Raising marks the tracing span as failed.
         _answer(parts, outcomes)
     except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
         refuse([result for part in parts for result in part.results], to_error(error, _WHAT))
@@ -150,7 +155,7 @@ def _answer(parts: list[Part], outcomes: list[mutations.Done | errors.MailraftEr
                     refuse([result], convert.refusal(done.reply.deliver.recipients[place].refusal))
 
 
-# ---- what is asked -------------------------------------------------------------------------------
+# ---- Request validation --------------------------------------------------------------------------
 
 
 def _check_form(
@@ -158,22 +163,36 @@ def _check_form(
 ) -> None:
     write_levels.check(options)
     if options.if_in_state:
-        raise validate.bad("write_options.if_in_state", "must be empty: it is of one account")
+        raise validate.bad(
+            "write_options.if_in_state",
+            "must be empty because a state token applies to a single account",
+        )
     if options.incarnation:
-        raise validate.bad("write_options.incarnation", "must be empty: set it for each recipient")
+        raise validate.bad(
+            "write_options.incarnation",
+            "must be empty; set the incarnation on each recipient instead",
+        )
     if not 1 <= len(recipients) <= limits.DELIVERIES_PER_CALL_MAX:
-        raise validate.bad("deliveries", f"1 to {limits.DELIVERIES_PER_CALL_MAX}")
+        raise validate.bad(
+            "deliveries", f"must contain 1 to {limits.DELIVERIES_PER_CALL_MAX} deliveries"
+        )
     check_counts(recipients)
 
 
 def check_counts(recipients: Iterable[Sequence[pb.Recipient]]) -> None:
-    """What one reply can answer: the recipients of each delivery in a call, or in a batch."""
+    """Raise BAD_FIELD if the results for these recipients would not fit in one response.
+
+    `recipients` contains the recipient list of each delivery in a call or in a batch.
+    """
     count = targets = 0
     for each in recipients:
         count += len(each)
         targets += sum([len(recipient.targets) for recipient in each])
     if count > validate.RECIPIENTS_PER_CALL_MAX:
-        what = f"at most {validate.RECIPIENTS_PER_CALL_MAX} recipients in all"
+        what = f"must have at most {validate.RECIPIENTS_PER_CALL_MAX} recipients in total"
         raise validate.bad("deliveries", what)
     if targets > validate.TARGETS_PER_CALL_MAX:
-        raise validate.bad("deliveries", f"at most {validate.TARGETS_PER_CALL_MAX} targets in all")
+        raise validate.bad(
+            "deliveries",
+            f"must have at most {validate.TARGETS_PER_CALL_MAX} target mailboxes in total",
+        )

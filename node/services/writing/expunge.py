@@ -1,4 +1,4 @@
-"""ExpungeMessages and UndeleteMessages."""
+"""The ExpungeMessages and UndeleteMessages RPCs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def ExpungeMessages(
     mutations.check(request)
     chosen = selection.chosen(request.messages)
     if request.only_deleted and chosen.uid_set is None:
-        raise validate.bad("only_deleted", "with UIDs only")
+        raise validate.bad("only_deleted", "requires a selection by UID")
     action = command_pb2.ExpungeMessages(
         account_id=request.account_id,
         messages=chosen.selection,
@@ -47,7 +47,10 @@ async def ExpungeMessages(
 async def UndeleteMessages(
     request: pb.UndeleteMessagesRequest, call: Call
 ) -> pb.UndeleteMessagesResponse:
-    """With validate_only it is a read, at the cluster's default level."""
+    """Restore expunged messages, or with `validate_only` list those that would be restored.
+
+    A `validate_only` request is a read at the cluster's default consistency level.
+    """
     mutations.check(request)
     asked, unknown = _undelete(request)
     replica = call.node.replica_for_account(request.account_id)
@@ -72,7 +75,7 @@ async def UndeleteMessages(
     since = asked.HasField("since")
     if not since:
         unknown += map(tokens.message_id, outcome.not_found)
-    # By what the command did alone: so a repeated call answers the same, whatever is there now.
+    # `more` depends only on the command's stored reply, so a retry gets the same response.
     count = len(outcome.messages) + len(outcome.not_found)
     show = convert.Messages(replica.view, request.account_id, convert.BASIC)
     return pb.UndeleteMessagesResponse(
@@ -87,10 +90,11 @@ async def UndeleteMessages(
 async def _named(
     replica: Replica, asked: command_pb2.UndeleteMessages, call: Call
 ) -> command_pb2.UndeleteMessages:
-    """The command with the messages that `since` means, as many as it takes.
+    """Return the undelete command with a selection by time resolved to message numbers.
 
-    They may lie behind any number of messages that can come back no more, and are there for up
-    to an hour: too many for one command to pass, so they are passed here, by turns with others.
+    The result lists at most as many messages as one command can restore. Any number of expired
+    rows, which remain for up to an hour, can precede them. That is too much for the state machine
+    to scan in one command, so this function scans them and yields to the event loop between pages.
     """
     if not asked.HasField("since"):
         return asked
@@ -126,7 +130,7 @@ def _undelete(
             if asked.mailbox_id:
                 action.since.mailbox = validate.mailbox_id(asked.mailbox_id)
         case _:
-            raise validate.bad("ids", "ids or expunged")
+            raise validate.bad("ids", "either ids or expunged must be set")
     if request.HasField("target"):
         (target,) = validate.targets([request.target], "target")
         action.target.CopyFrom(target)

@@ -1,5 +1,7 @@
-"""The leader's part in keeping incarnations of an account apart: the precondition of a write, and
-request ids that a deleted account of the same name remembered.
+"""The leader's handling of account incarnations in writes.
+
+This module enforces a write's incarnation precondition, and proposes a command again if its request
+id was already used in a deleted account with the same name.
 """
 
 from __future__ import annotations
@@ -28,10 +30,10 @@ async def require(
     replica: Replica,
     call: Call,
 ) -> None:
-    """Makes a command, or one recipient of it, conditional on the account's incarnation.
+    """Make a command, or one recipient of a delivery, conditional on the account's incarnation.
 
-    Below the feature level the log cannot carry the condition, so it is checked here instead:
-    raises ACCOUNT_NOT_FOUND. An empty incarnation is no condition.
+    If the cluster's feature level is too low to put the condition in the log, it is checked here
+    and a mismatch raises ACCOUNT_NOT_FOUND. An empty `incarnation` imposes no condition.
     """
     if not incarnation:
         return
@@ -51,7 +53,7 @@ async def require(
 
 
 def needs_replacement_id(view: View, command: command_pb2.Command) -> bool:
-    """Returns whether applying the command would be refused for its request id."""
+    """Return whether the command's request id was used in an earlier incarnation of its account."""
     request_id = command.request_id
     return any(
         incarnations.used_by_predecessor(view, request_id, account_id)
@@ -62,9 +64,10 @@ def needs_replacement_id(view: View, command: command_pb2.Command) -> bool:
 async def propose_again(
     replica: Replica, proposal: Proposal, committed: Committed, call: Call
 ) -> Committed | errors.MailraftError:
-    """Proposes again what was refused because an earlier incarnation remembered its request id.
+    """Retry a command whose request id was already used in an earlier account incarnation.
 
-    Returns the outcome of the whole command; for a delivery, the replies are merged.
+    The retry uses a replacement id. Returns the outcome of the entire command; for a delivery, the
+    new replies are merged with those of the other recipients.
     """
     command, reply = proposal.command, committed.reply
     assert isinstance(command, command_pb2.Command)
@@ -86,13 +89,14 @@ async def propose_again(
             answer.refusal.CopyFrom(outcome.reply.refusal)
         else:
             answer.CopyFrom(outcome.reply.deliver.recipients[0])
-        # The write level must be reached for the last entry that holds a part of the delivery.
+        # The write acknowledgement level applies to the last log entry that contains part of the
+        # delivery.
         committed = max(committed, outcome, key=lambda each: each.index)
     return replace(committed, reply=merged)
 
 
 def was_refused(command: command_pb2.Command, reply: object) -> bool:
-    """Returns whether propose_again() has work to do."""
+    """Return whether a reply rejects a request id that an earlier account incarnation used."""
     assert isinstance(reply, command_pb2.Reply)
     return next(_retries(command, reply), None) is not None
 
@@ -100,7 +104,7 @@ def was_refused(command: command_pb2.Command, reply: object) -> bool:
 def _retries(
     command: command_pb2.Command, reply: command_pb2.Reply
 ) -> Iterator[tuple[int, command_pb2.Command]]:
-    """Yields each command to propose again, with the position of its recipient."""
+    """Yield each command that needs a replacement request id, with its recipient's index."""
     is_delivery = reply.HasField("deliver")
     answers: Sequence[command_pb2.RecipientReply | command_pb2.Reply]
     answers = reply.deliver.recipients[:] if is_delivery else [reply]

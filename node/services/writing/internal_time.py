@@ -1,4 +1,4 @@
-"""Translates the internal time of a new message from a request into a command."""
+"""Converts the internal date (INTERNALDATE) of a new message from a request to a command."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mailraft.wire import feature_levels
 
 
 def requested_ms(asked: pb.Delivery | pb.AppendItem) -> int:
-    """Returns the value for a command's internal_time_ms, in which 0 means the leader's time.
+    """Return the value for a command's internal_time_ms, in which 0 means the leader's time.
 
     An explicit 0 becomes 1, the closest time that every version can store. The fingerprint of a
     request uses this value, so a retry is recognized across a change of the feature level.
@@ -24,7 +24,7 @@ def copy_into(
     asked: pb.Delivery | pb.AppendItem,
     call: Call,
 ) -> None:
-    """Sets the internal time of a command to the requested one."""
+    """Set the internal date in a command to the one that the client requested."""
     command.internal_time_ms = requested_ms(asked)
     if asked.HasField("exact_time_ms") and asked.exact_time_ms == 0:
         command.zero_time = call.node.cluster.feature_level >= feature_levels.ZERO_TIME

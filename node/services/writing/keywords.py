@@ -1,4 +1,4 @@
-"""ModifyKeywords."""
+"""The ModifyKeywords RPC, which changes the flags and keywords of messages."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ async def ModifyKeywords(
     if done.is_pending:
         return pb.ModifyKeywordsResponse(served=done.served)
     outcome = done.reply.changed
-    response = pb.ModifyKeywordsResponse()  # filled so in half the time that its constructor takes
+    # Assigning fields is faster than passing them to the constructor.
+    response = pb.ModifyKeywordsResponse()
     response.state = done.state
     response.served.CopyFrom(done.served)
     for changed in outcome.changed[:]:
@@ -48,14 +49,16 @@ def _action(
         action.replace = True
         action.keywords.extend(validate.keywords(request.replace.keywords, "replace.keywords"))
     if not set(add).isdisjoint(remove):
-        raise validate.bad("add", "not what is removed too")
+        raise validate.bad("add", "a keyword cannot be both added and removed")
     if action.replace and (add or remove):
-        raise validate.bad("replace", "not together with add or remove")
+        raise validate.bad("replace", "cannot be combined with add or remove")
     if request.HasField("unchanged_since"):
         action.unchanged_since = request.unchanged_since
     if request.HasField("deleted"):
         if chosen.uid_set is None:
-            raise validate.bad("deleted", "with UIDs only: it is of one mailbox")
+            raise validate.bad(
+                "deleted", "requires a selection by UID, because the Deleted flag is per mailbox"
+            )
         action.deleted = request.deleted
     return action
 

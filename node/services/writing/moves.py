@@ -1,4 +1,4 @@
-"""UpdateMemberships, MoveMessages, CopyMessages."""
+"""The UpdateMemberships, MoveMessages and CopyMessages RPCs."""
 
 from __future__ import annotations
 
@@ -45,9 +45,11 @@ async def MoveMessages(request: pb.MoveMessagesRequest, call: Call) -> pb.MoveMe
     chosen = selection.chosen(request.messages)
     source = request.source_mailbox_id
     if chosen.uid_set is None and not source:
-        raise validate.bad("source_mailbox_id", "must be given with ids")
+        raise validate.bad("source_mailbox_id", "is required when messages are selected by id")
     if chosen.uid_set is not None and source not in {"", chosen.uid_set.mailbox_id}:
-        raise validate.bad("source_mailbox_id", "must be empty, or the mailbox of the UIDs")
+        raise validate.bad(
+            "source_mailbox_id", "must be empty or the mailbox that the UIDs refer to"
+        )
     action = command_pb2.MoveMessages(
         account_id=request.account_id,
         messages=chosen.selection,
@@ -72,15 +74,15 @@ async def CopyMessages(request: pb.CopyMessagesRequest, call: Call) -> pb.CopyMe
     mutations.check(request)
     chosen = selection.chosen(request.messages)
     if request.mode not in _COPY_MODES:
-        raise validate.bad("mode", f"{request.mode} is no mode")
+        raise validate.bad("mode", f"{request.mode} is not a valid copy mode")
     asked = command_pb2.CopyMessages(
         account_id=request.account_id,
         messages=chosen.selection,
         target=_target(request.target),
         duplicate=request.mode == pb.COPY_MODE_DUPLICATE,
     )
-    # What depends on the feature level stays out of the fingerprint, so that a retry is still
-    # recognized after the upgrade has been finalized.
+    # Fields that depend on the feature level are excluded from the fingerprint, so that a retry is
+    # still recognized after the upgrade has been finalized.
     action = command_pb2.CopyMessages()
     action.CopyFrom(asked)
     if asked.duplicate and call.node.cluster.feature_level >= feature_levels.IMAP_COPIES:
@@ -109,7 +111,9 @@ def _update(
     ):
         validate.unique(asked, field)
         if len(asked) > limits.TARGETS_PER_MESSAGE_MAX:
-            raise validate.bad(field, f"at most {limits.TARGETS_PER_MESSAGE_MAX}")
+            raise validate.bad(
+                field, f"must contain at most {limits.TARGETS_PER_MESSAGE_MAX} mailboxes"
+            )
     action = command_pb2.UpdateMemberships(
         account_id=request.account_id,
         messages=chosen.selection,
@@ -129,7 +133,7 @@ def _target(asked: message_pb2.MailboxTarget) -> command_pb2.Target:
 
 
 async def _mapping(mapped: command_pb2.MappedMessage, call: Call) -> message_pb2.MessageMapping:
-    """COPYUID (RFC 9051 section 7.1)."""
+    """Convert one source-to-target UID mapping, as COPYUID reports it (RFC 9051 section 7.1)."""
     await call.step.give_way()
     return message_pb2.MessageMapping(
         message_id=tokens.message_id(mapped.message),

@@ -1,4 +1,4 @@
-"""Commits a change of one account: its command, preconditions and write level."""
+"""The write path that all handlers share: propose commands and wait for their durability."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from mailraft.wire import errors
 
 
 class Request(Protocol):
-    """A mutation of one account."""
+    """The fields that every write request for a single account has."""
 
     account_id: str
     request_id: bytes
@@ -52,14 +52,17 @@ class Done(NamedTuple):
 
 
 def check(request: Request) -> None:
-    """What every mutation of one account is held to."""
+    """Validate the account id, the request id and the write options of a write request."""
     validate.account_id(request.account_id)
     validate.request_id(request.request_id)
     write_levels.check(request.write_options)
 
 
 def leader(account_id: str, call: Call) -> Replica:
-    """The replica here, if it leads. Else propose() would refuse, after all the work before it."""
+    """Return the local replica of an account's shard, or raise NOT_LEADER if it is a follower.
+
+    Handlers call this early to avoid preparing a command that could not be proposed.
+    """
     replica = call.node.replica_for_account(account_id)
     if not replica.leadership.leading:
         raise replica.not_leader()
@@ -67,7 +70,10 @@ def leader(account_id: str, call: Call) -> Replica:
 
 
 def if_in_state(options: common_pb2.WriteOptions) -> command_pb2.AccountState | None:
-    """The precondition of a write. A string that is no state at all is BAD_FIELD."""
+    """Return the `if_in_state` precondition of a write, or None if it has none.
+
+    Raises BAD_FIELD if the state token is malformed.
+    """
     if not options.if_in_state:
         return None
     return convert.account_state(validate.state(options.if_in_state, "write_options.if_in_state"))
@@ -121,9 +127,10 @@ async def change(
 async def write_all(
     replica: Replica, proposals: Sequence[Proposal], level: write_levels.WriteLevel, call: Call
 ) -> list[Done | errors.MailraftError]:
-    """As write(), for commands of one kind at once; at the level ACCEPTED for one only.
+    """Commit commands of one kind in a shard, and wait for the write acknowledgement level.
 
-    Raises what holds for all of them, and returns what each was refused with.
+    Returns the result or the error of each command, and raises errors that apply to all of them. At
+    level ACCEPTED, `proposals` must contain exactly one command, and its result may be pending.
     """
     level.check(replica)
     if level.accepted and not _needs_reply(replica, _command(proposals[0])):
@@ -131,7 +138,7 @@ async def write_all(
         await _accept(replica, only, call)
         return [Done(command_pb2.Reply(), write_levels.served_accepted(replica, call))]
     done: list[Done | errors.MailraftError] = []
-    served: dict[int, common_pb2.Served] = {}  # by log entry
+    served: dict[int, common_pb2.Served] = {}  # Keyed by log index.
     for outcome in await _propose_all(replica, proposals, call):
         try:
             if not isinstance(outcome, Committed):
@@ -148,7 +155,7 @@ async def write_all(
 async def propose(
     replica: Replica, command: command_pb2.Command, call: Call, packed: Sequence[bytes] = ()
 ) -> Committed:
-    """Commits a command that has no level of its own."""
+    """Propose one command and wait until it is applied, without a write acknowledgement level."""
     [outcome] = await _propose_all(replica, [Proposal(command, tuple(packed))], call)
     if isinstance(outcome, Committed):
         return outcome
@@ -158,8 +165,10 @@ async def propose(
 async def _propose_all(
     replica: Replica, proposals: Sequence[Proposal], call: Call
 ) -> list[Committed | errors.MailraftError]:
-    """What a command was refused for may be on its way to be cleared: then that is done, and the
-    command is proposed again.
+    """Propose commands, and return the committed result or the error of each.
+
+    A command may be rejected only because deleted data has not been removed yet, for example for
+    exceeding the quota. That data is then removed and the command is proposed again.
     """
     commands = [*map(_command, proposals)]
     _admit(replica, commands, call)
@@ -172,7 +181,8 @@ async def _propose_all(
         and (found := clearing.refusals(commands[place], outcome.reply))
     }
     if refused:
-        # At once: the second of an account would find nothing left to clear, and stay refused.
+        # These run concurrently, because a second command of the same account would otherwise find
+        # nothing left to remove and would stay rejected.
         cleared = await asyncio.gather(
             *(clearing.removed(replica, each, call) for each in refused.values())
         )
@@ -194,7 +204,7 @@ async def _replace_inherited_ids(
     outcomes: list[Committed | errors.MailraftError],
     call: Call,
 ) -> None:
-    """Repeats commands whose request id a deleted account had used, and updates their outcomes."""
+    """Retry commands whose request id a deleted account had used, and update their outcomes."""
     retries = {
         place: incarnations.propose_again(replica, proposal, outcome, call)
         for place, (proposal, outcome) in enumerate(zip(proposals, outcomes, strict=True))
@@ -227,28 +237,36 @@ def _unknown(replica: Replica, command: command_pb2.Command) -> error_pb2.Commit
 
 
 def _admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Call) -> None:
-    """Gives commands of one kind the time and the cluster's settings. Raises DiskFullError."""
+    """Stamp commands of one kind with the time and the cluster settings before proposing them.
+
+    Raises DiskFullError if there is not enough free disk space for this kind of command.
+    """
     time_ms = call.node.stamp_ms()
     for command in commands:
         command.time_ms = time_ms
         call.node.settle(command)
-    if replica.leadership.leading:  # else the error names the leader
+    # On a follower, proposing raises the error that names the leader.
+    if replica.leadership.leading:
         call.node.admit(replica, commands[0])
 
 
 def _needs_reply(replica: Replica, command: command_pb2.Command) -> bool:
-    """Returns whether the command must be served at QUORUM although ACCEPTED was asked for."""
+    """Return whether the command must be served at QUORUM although ACCEPTED was requested."""
     return _tells_what_remains(command) or incarnations.needs_replacement_id(replica.view, command)
 
 
 def _tells_what_remains(command: command_pb2.Command) -> bool:
-    """Whether its caller needs the reply to go on: UIDs may be more than one command takes."""
+    """Return whether the command selects messages by UID.
+
+    Such a selection can exceed the limit of one command, so the client needs the reply to learn
+    which UIDs remain.
+    """
     selected = getattr(getattr(command, command.WhichOneof("action") or ""), "messages", None)
     return isinstance(selected, command_pb2.Selection) and selected.HasField("uids")
 
 
 def reply_of(committed: Committed) -> command_pb2.Reply:
-    """Raises what the state machine refused the command with."""
+    """Return the reply to a committed command, or raise the API error if it was rejected."""
     reply = committed.reply
     assert isinstance(reply, command_pb2.Reply)
     if reply.WhichOneof("outcome") == "refusal":
@@ -256,11 +274,12 @@ def reply_of(committed: Committed) -> command_pb2.Reply:
     return reply
 
 
-# ---- fingerprints --------------------------------------------------------------------------------
-# What a request_id stands for: SHA-256 over what the caller asked for, each part behind its length.
-# Content counts as the hash of its raw bytes, lists by their meaning (targets and keywords sorted),
-# times as asked (0: the leader's). Not in it: how the content was compressed, `derived`, options,
-# etags, the other recipients of a delivery (a retry may come without them).
+# ---- Request fingerprints ------------------------------------------------------------------------
+# A fingerprint identifies the content of a request, so that a retry can be told apart from the
+# reuse of a request_id. It is the SHA-256 hash of length-prefixed parts. Message content is
+# represented by the hash of its raw bytes, targets and keywords are sorted, and times are taken as
+# requested (0 means the leader's time). The fingerprint excludes the compression, `derived`,
+# options, etags and the other recipients of a delivery, which a retry may omit.
 
 
 def fingerprint(kind: str, *parts: bytes | str | int) -> bytes:
@@ -271,7 +290,7 @@ def fingerprint(kind: str, *parts: bytes | str | int) -> bytes:
     return hashlib.sha256(whole).digest()
 
 
-@functools.cache  # of the kinds that are written in the code
+@functools.cache  # The cache is bounded because every kind is a literal in the code.
 def _with_length(kind: str) -> bytes:
     return len(kind).to_bytes(4) + kind.encode()
 
@@ -279,11 +298,12 @@ def _with_length(kind: str) -> bytes:
 def placement(
     targets: Sequence[command_pb2.Target], keywords: Sequence[str], internal_time_ms: int
 ) -> bytes:
-    """Of one message in one account: where it goes, under which keywords and time."""
+    """Return the fingerprint of a new message's target mailboxes, keywords and internal date."""
     if not (targets or keywords or internal_time_ms):
         return _INBOX_NOW
     where = sorted((each.mailbox, each.role) for each in targets)
     return fingerprint("placement", repr(where), "\n".join(keywords), internal_time_ms)
 
 
-_INBOX_NOW = fingerprint("placement", "[]", "", 0)  # and no keywords
+# The default: the INBOX, no keywords and the leader's time.
+_INBOX_NOW = fingerprint("placement", "[]", "", 0)

@@ -1,7 +1,8 @@
-"""Has the native core check a run of deliveries and make their commands, as parts.py does.
+"""The fast path of DeliverMessages, in which the native core validates and builds commands.
 
-Between its two calls this finds the shards, and opens and hashes the mails: the core has no map,
-and no libraries.
+It produces the same commands as shard_commands.py. Between the two calls to the native core, this
+module looks up the shards and decompresses and hashes the messages, because the native core has no
+cluster map and links no libraries.
 """
 
 from __future__ import annotations
@@ -22,8 +23,11 @@ from mailraft.wire import bodies, errors
 async def run(
     request: bytes, asked: Sequence[Asked], first: int, budget: content.Budget, call: Call
 ) -> tuple[int, list[Part] | None]:
-    """How many deliveries from `first` on it looked at, and their parts. None: they are left to
-    parts.py, and nothing is changed.
+    """Build the commands for consecutive deliveries of a request, starting at index `first`.
+
+    `request` is the serialized DeliverMessagesRequest. Returns the number of deliveries examined
+    and their commands. If the commands are None, the caller must process those deliveries in
+    Python.
     """
     checked = core.check(request, first)
     if checked is None or not checked.data:

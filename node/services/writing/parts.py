@@ -1,4 +1,4 @@
-"""Checks a delivery, and makes its parts: commands for the shards that its recipients are in."""
+"""Validates a delivery, and builds one command for each shard that has recipients of it."""
 
 from __future__ import annotations
 
@@ -19,27 +19,30 @@ from mailraft.node.services.writing.results import refuse
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import bodies, errors, limits
 
-# A delivery, its recipients, and the result of each in the response.
+# A delivery, its recipients, and the result message of each recipient in the response.
 Asked = tuple[pb.Delivery, list[pb.Recipient], list[pb.RecipientResult]]
-# What the further copies of a body may cost for each recipient: a third of what its rows take.
+# When a delivery is split, the extra copies of its body may use at most this many bytes per
+# recipient, about a third of the size of a recipient's rows.
 COPY_BYTES_MAX = 128
 
 
 @dataclass(slots=True)
 class Part:
-    """One delivery's command in one shard, and the results of the recipients that it is for."""
+    """The command that performs a delivery in one shard, with the results of its recipients."""
 
     replica: Replica
     delivery: pb.Delivery
     command: command_pb2.Command
     packed: tuple[bytes, ...] = ()
-    blob: tuple[int, int] | None = None  # named by its only recipient, in place of the content
+    # A stored blob that the only recipient references instead of inline content.
+    blob: tuple[int, int] | None = None
     results: list[pb.RecipientResult] = field(default_factory=list)
 
 
 async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
-    """A command for each shard, and one for each recipient that names a blob. Who cannot get the
-    mail is refused. Raises what is wrong with the delivery.
+    """Return the commands for one delivery: one per shard, and one per recipient with a blob.
+
+    An invalid recipient gets an error in its result. An error in the delivery itself is raised.
     """
     delivery, recipients, results = mail
     _check_delivery(delivery, recipients)
@@ -80,7 +83,8 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
             fingerprint, last_place = mutations.fingerprint("deliver", content.sha256, place), place
         part = by_shard.get(replica.group)
         if part is None:
-            command = command_pb2.Command()  # filled so in half the time that its constructor takes
+            # Assigning fields is faster than passing them to the constructor.
+            command = command_pb2.Command()
             command.request_id, command.fingerprint = delivery.request_id, fingerprint
             deliver = command.deliver
             content.fill(deliver, ordinal=0)
@@ -96,7 +100,7 @@ async def parts_of(mail: Asked, budget: Budget, call: Call) -> list[Part]:
 def _append_command(
     delivery: pb.Delivery, recipient: command_pb2.DeliverRecipient, call: Call
 ) -> command_pb2.Command:
-    """Returns the command for a recipient that names a blob; name_blob() completes it."""
+    """Return the command for a recipient that references a blob; resolve_blob() completes it."""
     command = command_pb2.Command(request_id=delivery.request_id)
     command.append.account_id = recipient.account_id
     item = command.append.items.add(targets=recipient.targets, keywords=recipient.keywords)
@@ -107,16 +111,17 @@ def _append_command(
 
 
 def split(part: Part) -> list[Part]:
-    """Many recipients in several commands, so that other writes of the shard get in between.
+    """Split a command with many recipients into several, so that other writes can interleave.
 
-    Each command stores the body. So the larger it is, the more recipients share one.
+    Each command stores its own copy of the body, so larger bodies get more recipients per command.
     """
     if len(part.results) <= SHARED_MESSAGES_MAX:
         return [part]
     [packed] = part.packed
     recipients = part.command.deliver.recipients[:]
     count = math.ceil(len(recipients) / max(SHARED_MESSAGES_MAX, len(packed) / COPY_BYTES_MAX))
-    step = math.ceil(len(recipients) / count)  # evenly: a small rest would count as other writes
+    # Split evenly, because a small remainder would be scheduled like an ordinary write.
+    step = math.ceil(len(recipients) / count)
     empty = copy.copy(part.command)
     del empty.deliver.recipients[:]
     parts = []
@@ -128,7 +133,11 @@ def split(part: Part) -> list[Part]:
 
 
 async def name_blob(part: Part, blob: tuple[int, int], budget: Budget, call: Call) -> None:
-    """Only apply knows if the account may read it. So it is appended, as one message."""
+    """Complete the command of a recipient that references a stored blob.
+
+    The command is an Append of one message, because only the state machine can decide whether the
+    account has access to the blob.
+    """
     delivery, append = part.delivery, part.command.append
     found = await blob_source.named(
         part.replica,
@@ -150,6 +159,8 @@ def _check_delivery(delivery: pb.Delivery, recipients: Sequence[pb.Recipient]) -
     validate.request_id(delivery.request_id)
     validate.internal_time(internal_time.requested_ms(delivery), "internal_time_ms")
     if not 1 <= len(recipients) <= limits.RECIPIENTS_PER_DELIVERY_MAX:
-        raise validate.bad("recipients", f"1 to {limits.RECIPIENTS_PER_DELIVERY_MAX}")
+        raise validate.bad(
+            "recipients", f"must contain 1 to {limits.RECIPIENTS_PER_DELIVERY_MAX} recipients"
+        )
     if len(recipients) > 1:
         validate.unique((each.account_id for each in recipients), "recipients")

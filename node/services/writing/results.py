@@ -1,4 +1,4 @@
-"""What the recipients of deliveries are told."""
+"""Builds the per-recipient results of the DeliverMessages RPC."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from mailraft.wire import errors, tokens
 
 
 def serialized(replies: Sequence[command_pb2.DeliverReply]) -> list[bytes]:
-    """A RecipientResult for each of their recipients, without `served`; empty for a refusal."""
+    """Return a serialized RecipientResult for each recipient in the state machine's replies.
+
+    The results lack the `served` field. A rejected recipient gets empty bytes.
+    """
     made = core.results(b"".join([each.SerializeToString() for each in replies]))
     if made is not None:
         return made.results[:]

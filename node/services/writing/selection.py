@@ -1,7 +1,7 @@
-"""Which messages a change is about, and which of them are left for the next call.
+"""Converts the message selector of a request, and reports the part that was not processed.
 
-A command touches at most 1,000 messages. A selector by ids holds no more; one by UIDs may, and then
-the response says which UIDs remain.
+One command changes at most 1,000 messages. A selector by id cannot exceed that limit. A selector by
+UID can, and the response then lists the remaining UIDs.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from mailraft.node.services import validate
 from mailraft.v1 import common_pb2
 from mailraft.wire import limits, tokens
 
-# Of one command. What is behind them is for the next call, as what is behind 1,000 messages is.
+# The maximum number of UID ranges in one command. Further ranges are reported as remaining.
 PAIRS_MAX = 1_000
 
 
 class Chosen(NamedTuple):
-    """A MessageSelector as a command takes it, and what to say of the rest of it."""
+    """A validated MessageSelector, with the part of it that fits in one command."""
 
     selection: command_pb2.Selection
-    content: bytes  # for the fingerprint: all that was asked
-    unknown_ids: Sequence[str] = ()  # not of this store: they name nothing
+    content: bytes  # The serialized selector, for the request's fingerprint.
+    unknown_ids: Sequence[str] = ()  # Malformed ids, which cannot match any message.
     uid_set: common_pb2.UidSet | None = None
     pairs: Sequence[tuple[int, int]] = ()
 
@@ -32,7 +32,11 @@ class Chosen(NamedTuple):
         return [*self.unknown_ids, *map(tokens.message_id, numbers)]
 
     def remaining(self, resume_uid: int) -> common_pb2.UidSet | None:
-        """UIDs that were not reached: from resume_uid (0: none of the command's), and behind it."""
+        """Return the requested UIDs that the command did not process, or None if there are none.
+
+        `resume_uid` is the first UID that the command did not reach, or 0 if it processed all its
+        ranges.
+        """
         rest: list[tuple[int, int]] = []
         if resume_uid:
             asked = self.pairs[:PAIRS_MAX]
@@ -48,7 +52,10 @@ class Chosen(NamedTuple):
 
 
 def chosen(asked: common_pb2.MessageSelector) -> Chosen:
-    """Raises BAD_FIELD; MAILBOX_NOT_FOUND for UIDs of what is no mailbox of this store."""
+    """Validate the message selector of a request and convert it for a command.
+
+    Raises BAD_FIELD, or MAILBOX_NOT_FOUND if the mailbox id of a UID set is malformed.
+    """
     content = asked.SerializeToString(deterministic=True)
     match asked.WhichOneof("selector"):
         case "ids":
@@ -63,13 +70,13 @@ def chosen(asked: common_pb2.MessageSelector) -> Chosen:
                 selection.uids.ranges.extend(pair)
             return Chosen(selection, content, (), asked.uid_set, pairs)
         case _:
-            raise validate.bad("messages", "ids or uid_set")
+            raise validate.bad("messages", "either ids or uid_set must be set")
 
 
 def message_ids(asked: common_pb2.MessageIds, field: str) -> tuple[list[int], list[str]]:
-    """Their numbers, and those that name nothing."""
+    """Parse message ids, and return their numbers and a list of the malformed ids."""
     if not 1 <= len(asked.ids) <= limits.MESSAGES_PER_COMMAND_MAX:
-        raise validate.bad(field, f"1 to {limits.MESSAGES_PER_COMMAND_MAX}")
+        raise validate.bad(field, f"must contain 1 to {limits.MESSAGES_PER_COMMAND_MAX} ids")
     ids = asked.ids[:]
     validate.unique(ids, field)
     numbers, unknown = [], []
@@ -86,5 +93,8 @@ def modified_ids(outcome: command_pb2.ChangeOutcome) -> list[str]:
 
 
 def modified_ranges(outcome: command_pb2.ChangeOutcome) -> list[int]:
-    """By UID: MODIFIED (RFC 7162 section 3.1.3), as pairs."""
+    """Return the UIDs that failed the `unchanged_since` test, as a flat list of range bounds.
+
+    IMAP reports them in the MODIFIED response code (RFC 7162 section 3.1.3).
+    """
     return uid_sets.to_range_list(each.uid for each in outcome.modified if each.uid)

@@ -1,7 +1,7 @@
-"""UploadBlob: chunks as they come become parts, and each part a log entry's body.
+"""The UploadBlob RPC, which stores a stream of chunks as parts, each in its own log entry.
 
-The next chunks are taken only when the part before them is committed: so an upload holds one part
-in memory, however large the whole is and however fast it comes.
+More chunks are read only after the previous part is committed. An upload therefore holds one part
+in memory, regardless of its total size and of how fast the client sends.
 """
 
 from __future__ import annotations
@@ -25,12 +25,13 @@ from mailraft.v1 import blob_pb2 as pb
 from mailraft.v1 import error_pb2
 from mailraft.wire import bodies, errors, limits, tokens
 
-UPLOADS_AT_ONCE_MAX = 16  # of a node
+UPLOADS_AT_ONCE_MAX = 16  # The maximum number of concurrent uploads per node.
 RETRY_AFTER_MS = 1_000
-# A part is what fills up to this: with one chunk more at most, far below the 1 MiB of a log entry.
+# A part is committed when it reaches this size. It can exceed it by one chunk, which is still well
+# below the 1 MiB limit of a log entry.
 PART_BYTES = 512 * 1024
-PART_DEADLINE_S = 10.0  # to commit one
-CHUNK_TIMEOUT_S = 60.0  # the next chunk must come within
+PART_DEADLINE_S = 10.0  # The time limit for committing one part.
+CHUNK_TIMEOUT_S = 60.0  # The maximum wait for the next chunk.
 
 
 class Uploads:
@@ -43,12 +44,17 @@ class Uploads:
         requests: AsyncIterator[pb.UploadBlobRequest],
         call: Call,
     ) -> pb.UploadBlobResponse:
-        """Raises UPLOAD_OFFSET_MISMATCH where an upload that broke off is to go on."""
+        """Receive a blob as a stream of chunks and store it for the account.
+
+        Raises UPLOAD_OFFSET_MISMATCH, with the correct offset, if an interrupted upload must be
+        resumed elsewhere.
+        """
         _check_form(header)
         replica = mutations.leader(header.account_id, call)
         if self._running >= UPLOADS_AT_ONCE_MAX:
             raise errors.OverloadedError(
-                f"{self._running} uploads run here", retry_after_ms=RETRY_AFTER_MS
+                f"this node is already running {self._running} uploads; retry later",
+                retry_after_ms=RETRY_AFTER_MS,
             )
         self._running += 1
         try:
@@ -58,14 +64,14 @@ class Uploads:
 
 
 class _Upload:
-    """One stream's part in an upload."""
+    """The state of one UploadBlob stream, which starts or resumes an upload."""
 
     def __init__(self, replica: Replica, header: pb.UploadHeader, call: Call) -> None:
         self._node, self._replica, self._header = call.node, replica, header
         self._level = write_levels.level_of(header.write_options, call)
         self._hash = hashlib.sha256()
-        self._sent_bytes = 0  # in the log so far
-        self._chunks: list[bytes] = []  # that are not
+        self._sent_bytes = 0  # The number of bytes committed so far.
+        self._chunks: list[bytes] = []  # Chunks that are not committed yet.
         self._waiting_bytes = 0
 
     async def run(self, requests: AsyncIterator[pb.UploadBlobRequest]) -> pb.UploadBlobResponse:
@@ -98,9 +104,10 @@ class _Upload:
         )
 
     def _stored_before(self) -> pb.UploadBlobResponse | None:
-        """Returns the blob that an earlier attempt of the same delivery or append has stored.
+        """Return the blob that an earlier attempt of the same delivery or append stored, if any.
 
-        That message counts against the quota already, so the retry must not be refused for it.
+        That message already counts against the quota, so the retry must not be rejected because of
+        it.
         """
         header, view = self._header, self._replica.view
         known = remembered(view, header.for_request_id, header.account_id)
@@ -115,11 +122,14 @@ class _Upload:
         return None
 
     async def _resume(self, offset_bytes: int) -> None:
-        """Hash what is there already, so that the whole can be compared at the end."""
+        """Check the client's resume offset, and hash the parts that are already stored.
+
+        The hash of the entire upload is verified after the last chunk.
+        """
         header = self._header
         if header.offset_bytes != offset_bytes:
             raise errors.UploadOffsetMismatchError(
-                f"the upload goes on at {offset_bytes}",
+                f"wrong upload offset; resume at offset {offset_bytes}",
                 detail=error_pb2.UploadOffsetMismatch(offset_bytes=offset_bytes),
             )
         if offset_bytes:
@@ -139,7 +149,9 @@ class _Upload:
             self._waiting_bytes += len(data)
             received_bytes = self._sent_bytes + self._waiting_bytes
             if received_bytes > size_bytes:
-                raise errors.ContentMismatchError(f"more than the {size_bytes} bytes declared")
+                raise errors.ContentMismatchError(
+                    f"the upload is longer than its declared size of {size_bytes} bytes"
+                )
             if received_bytes == size_bytes:
                 return await self._send(last=True)
             if self._waiting_bytes >= PART_BYTES:
@@ -150,7 +162,7 @@ class _Upload:
         if last and self._hash.digest() != self._header.sha256:
             drop = command_pb2.DropUpload(account_id=self._header.account_id)
             await self._propose(command_pb2.Command(drop_upload=drop))
-            raise errors.ContentMismatchError("the upload has another sha256 than declared")
+            raise errors.ContentMismatchError("the upload does not match its declared sha256")
         part = command_pb2.UploadPart(
             account_id=self._header.account_id, offset_bytes=self._sent_bytes
         )
@@ -162,7 +174,10 @@ class _Upload:
         return answer
 
     def _pack(self) -> tuple[bytes, bytes]:
-        """The part as it is stored, and its own hash. Runs in another thread."""
+        """Return the buffered chunks as one compressed part, and the SHA-256 of that part.
+
+        This method runs in a worker thread.
+        """
         raw = b"".join(self._chunks)
         self._chunks.clear()
         self._hash.update(raw)
@@ -192,16 +207,20 @@ def _check_form(header: pb.UploadHeader) -> None:
     validate.request_id(header.request_id)
     write_levels.check(header.write_options)
     if header.write_options.if_in_state:
-        raise validate.bad("write_options.if_in_state", "must be empty: an upload changes no state")
+        raise validate.bad(
+            "write_options.if_in_state",
+            "must be empty because an upload does not change the account state",
+        )
     if not header.size_bytes:
         raise validate.bad("size_bytes", "must not be 0")
     if len(header.sha256) != hashlib.sha256().digest_size:
-        raise validate.bad("sha256", "32 bytes")
+        raise validate.bad("sha256", "must be 32 bytes long")
     if header.offset_bytes > header.size_bytes:
-        raise validate.bad("offset_bytes", "at most size_bytes")
+        raise validate.bad("offset_bytes", "must not exceed size_bytes")
     if header.size_bytes > limits.UPLOAD_MAX_BYTES:
         raise errors.MessageTooLargeError(
-            f"an upload of {header.size_bytes} bytes: at most {limits.UPLOAD_MAX_BYTES}",
+            f"the upload has {header.size_bytes} bytes, but the limit is "
+            f"{limits.UPLOAD_MAX_BYTES} bytes",
             detail=error_pb2.MessageTooLarge(
                 size_bytes=header.size_bytes,
                 max_bytes=limits.MESSAGE_MAX_BYTES,
@@ -216,15 +235,17 @@ async def _next_chunk(requests: AsyncIterator[pb.UploadBlobRequest]) -> bytes:
             request = await anext(requests)
     except StopAsyncIteration:
         raise errors.ContentMismatchError(
-            "the stream ended before all the bytes came; what came is kept for a resumption"
+            "the stream ended before the upload was complete; the upload can be resumed"
         ) from None
     except TimeoutError:
-        raise errors.DeadlineExceededError("no chunk came for a while") from None
+        raise errors.DeadlineExceededError(
+            "timed out waiting for the next chunk of the upload"
+        ) from None
     if request.WhichOneof("part") != "chunk":
-        raise validate.bad("chunk", "only the first message is a header")
+        raise validate.bad("chunk", "every message after the header must be a chunk")
     data = request.chunk.data
     if not 1 <= len(data) <= limits.CHUNK_BYTES:
-        raise validate.bad("chunk.data", f"1 to {limits.CHUNK_BYTES} bytes")
+        raise validate.bad("chunk.data", f"must be 1 to {limits.CHUNK_BYTES} bytes long")
     if google_crc32c.value(data) != request.chunk.crc32c:
-        raise errors.ContentMismatchError("the checksum of a chunk does not match")
+        raise errors.ContentMismatchError("a chunk does not match its CRC32C checksum")
     return data

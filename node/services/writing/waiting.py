@@ -1,4 +1,4 @@
-"""WaitCommitted: whether a mutation was committed, for one that was only accepted."""
+"""The WaitCommitted RPC, which reports the outcome of a write acknowledged at level ACCEPTED."""
 
 from __future__ import annotations
 
@@ -17,14 +17,16 @@ _LEVELS = (common_pb2.CONSISTENCY_UNSPECIFIED, common_pb2.CONSISTENCY_LINEARIZAB
 
 
 async def WaitCommitted(request: pb.WaitCommittedRequest, call: Call) -> pb.WaitCommittedResponse:
-    """A barrier goes through the log behind all that this leader took before. Once it is
-    applied, an entry that is not before it can never be committed: a later leader holds the
-    barrier (Raft section 5.4, leader completeness), and at its index nothing else.
+    """Report whether the write with the given request id was committed or lost.
+
+    A barrier entry is appended after everything that this leader has accepted. Once the barrier is
+    applied, a write that is not in the log before it can never be committed, because every later
+    leader has the barrier at that index (leader completeness, Raft section 5.4).
     """
     validate.account_id(request.account_id)
     validate.request_id(request.request_id)
     if request.read_options.consistency not in _LEVELS:
-        raise validate.bad("read_options.consistency", "LINEARIZABLE, or unset")
+        raise validate.bad("read_options.consistency", "must be LINEARIZABLE or unset")
     replica = mutations.leader(request.account_id, call)
     barrier = command_pb2.Command(read_barrier=command_pb2.ReadBarrier())
     try:
@@ -46,7 +48,7 @@ async def WaitCommitted(request: pb.WaitCommittedRequest, call: Call) -> pb.Wait
     try:
         state = queries.account_state(point.view, request.account_id)
         response.state = convert.state_token(state)
-    except Refused as refused:  # it was never created, or is deleted since
+    except Refused as refused:  # The account was never created or has been deleted.
         if refused.reason != error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND:
             raise
     return response
