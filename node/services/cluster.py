@@ -1,7 +1,8 @@
-"""ClusterService, from this node's copy of the cluster map and from its own replicas.
+"""The handlers of ClusterService, which use this node's cluster map and local replicas.
 
-Of a shard with a replica here the leader hint is the replica's, else the map's. What only others
-know is left empty: a node that this one does not hear is not reachable *from here*.
+The leader hint of a shard comes from the local replica if there is one, and otherwise from the
+cluster map. Fields that only other nodes know are left empty. A node is reported as unreachable if
+this node has not heard from it recently.
 """
 
 from __future__ import annotations
@@ -19,27 +20,30 @@ from mailraft.v1 import cluster_pb2 as pb
 from mailraft.wire import errors, limits, tokens
 from mailraft.wire.slots import slot_of
 
-HEARTBEAT_S = 15.0  # cluster.proto, WatchClusterMapResponse
-HINT_DELAY_S = 0.25  # until watchers hear of a new leader
+HEARTBEAT_S = 15.0  # See WatchClusterMapResponse in cluster.proto.
+HINT_DELAY_S = 0.25  # The maximum delay before watchers learn of a new leader.
 HEARD_LATELY_MS = 5_000
 TOMBSTONE_WINDOW_MS = 30 * 24 * 3600 * 1000
 
 
 class Maps(Protocol):
-    """This node's copy of the cluster map, from the composition root."""
+    """Gives the handlers access to this node's copy of the cluster map."""
 
     def current(self) -> pb.ClusterMap:
-        """Not to be changed by who asks; a new map is a new object."""
+        """Return the current cluster map, which the caller must not modify.
+
+        Each new version of the map is a new object.
+        """
 
     async def wait_newer(self, epoch: int, timeout_s: float) -> None:
-        """Returns when the map's epoch is above this one, or when the time is up."""
+        """Wait until the epoch of the cluster map exceeds `epoch`, or until the timeout expires."""
 
 
 class Cluster:
     def __init__(self, node: Node, maps: Maps, version: str) -> None:
         self._node, self._maps, self._version = node, maps, version
 
-    # ---- the map
+    # ---- The cluster map -------------------------------------------------------------------------
 
     async def GetClusterMap(
         self, request: pb.GetClusterMapRequest, call: Call
@@ -90,7 +94,7 @@ class Cluster:
             epoch=current.epoch,
         )
 
-    # ---- nodes and shards
+    # ---- Nodes and shards ------------------------------------------------------------------------
 
     async def ListNodes(self, request: pb.ListNodesRequest, call: Call) -> pb.ListNodesResponse:
         current = self._maps.current()
@@ -125,7 +129,7 @@ class Cluster:
     async def ListShards(self, request: pb.ListShardsRequest, call: Call) -> pb.ListShardsResponse:
         current = self._maps.current()
         after = _opened(request.page_token, "ListShards", request.node_id)
-        # Shards are listed by id, and the lowest is 0: a token names the next one.
+        # Shard ids start at 0, so the page token contains the id of the next shard to list.
         found = [
             shard
             for shard in self._with_hints(current).shards
@@ -140,7 +144,7 @@ class Cluster:
             response.next_page_token = _token("ListShards", request.node_id, found[size].id)
         return response
 
-    # ---- abilities
+    # ---- Capabilities ----------------------------------------------------------------------------
 
     async def GetCapabilities(
         self, request: pb.GetCapabilitiesRequest, call: Call
@@ -158,7 +162,7 @@ class Cluster:
             time_ms=self._node.wall_ms(),
         )
 
-    # ---- inside
+    # ---- Helpers ---------------------------------------------------------------------------------
 
     def _hints(self, current: pb.ClusterMap) -> dict[int, pb.LeaderHint]:
         hints = {shard.id: shard.leader for shard in current.shards if shard.HasField("leader")}
@@ -188,13 +192,14 @@ class Cluster:
         is_meta = number == META_GROUP and current.HasField("meta")
         for shard in (current.meta,) if is_meta else current.shards:
             if shard.id == number:
-                copy = pb.Shard()  # not the whole map: clients locate their accounts here
+                # Copy only this shard instead of the entire map, because clients call Locate often.
+                copy = pb.Shard()
                 copy.CopyFrom(shard)
                 hint = self._meta_hint() if is_meta else self._hints(current).get(number)
                 if hint is not None:
                     copy.leader.CopyFrom(hint)
                 return copy
-        raise errors.ShardNotFoundError(f"there is no shard {number}")
+        raise errors.ShardNotFoundError(f"shard {number} does not exist")
 
     def _status(self, shard: pb.Shard) -> pb.ShardStatus:
         here = (*self._node.replicas(), self._node.meta)
@@ -225,7 +230,10 @@ class Cluster:
             found.earlier.add(applied_index=index, digest=digest)
 
     def _heard_ages_ms(self) -> dict[int, int]:
-        """By node: this one itself, and those that lead a replica here."""
+        """Return the milliseconds since the last contact with each node, by node id.
+
+        The result covers this node and the nodes that lead a shard with a replica here.
+        """
         ages_ms = {self._node.cluster.node: 0}
         for replica in self._node.replicas():
             leader = node_of(replica.leadership.leader)
@@ -235,7 +243,7 @@ class Cluster:
 
 
 def _hint(replica: Replica) -> pb.LeaderHint:
-    """Who leads, by what a replica knows."""
+    """Return a hint that names the leader which a local replica currently knows."""
     leader, term = replica.leadership.leader, replica.leadership.term
     return pb.LeaderHint(shard=replica.group, node_id=node_of(leader), replica_id=leader, term=term)
 

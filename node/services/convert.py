@@ -1,4 +1,4 @@
-"""Converts stored records, states and refusals to messages of the API, and back."""
+"""Converts between stored records or rejections and the protobuf messages of the public API."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ENVELOPE = message_pb2.MESSAGE_VIEW_ENVELOPE
 FULL = message_pb2.MESSAGE_VIEW_FULL
 HEADER = message_pb2.MESSAGE_VIEW_HEADER
 
-# ---- states and etags ----------------------------------------------------------------------------
+# ---- State tokens and etags ----------------------------------------------------------------------
 
 
 def state_of(state: command_pb2.AccountState) -> tokens.State:
@@ -30,7 +30,7 @@ def state_token(state: command_pb2.AccountState | record_pb2.AccountRecord) -> s
     return _state_token(state.restore_epoch, state.creation_index, state.modseq)
 
 
-@functools.lru_cache(maxsize=4096)  # an account is read more often than it changes
+@functools.lru_cache(maxsize=4096)  # An account is read more often than it changes.
 def _state_token(restore_epoch: int, creation_index: int, modseq: int) -> str:
     return tokens.encode_state(tokens.State(restore_epoch, creation_index, modseq))
 
@@ -44,23 +44,23 @@ def account_state(state: tokens.State) -> command_pb2.AccountState:
 
 
 def etag(restore_epoch: int, creation_index: int, object_modseq: int) -> str:
-    """Names one version of an account or a mailbox: changes with what Update can change."""
+    """Return the etag of an account or a mailbox, which changes whenever the object is updated."""
     return tokens.etag(tokens.State(restore_epoch, creation_index, object_modseq))
 
 
 def parse_etag(text: str) -> command_pb2.AccountState:
-    """What an etag stands for. Anything else stands for no version: it never matches."""
+    """Decode an etag. A malformed etag yields an empty state, which never matches an object."""
     try:
         return account_state(tokens.decode_etag(text))
     except ValueError:
         return command_pb2.AccountState()
 
 
-# ---- objects -------------------------------------------------------------------------------------
+# ---- Accounts, mailboxes and messages ------------------------------------------------------------
 
 
 def account(account_id: str, record: record_pb2.AccountRecord) -> account_pb2.Account:
-    """A stored account as callers see it."""
+    """Convert a stored account record to the Account message of the API."""
     shown = account_pb2.Account(
         account_id=account_id,
         usage=account_pb2.Usage(bytes=record.used_bytes, messages=record.used_messages),
@@ -83,7 +83,7 @@ def mailbox(
     state: command_pb2.AccountState,
     keywords_in_use: Sequence[str] = (),
 ) -> mailbox_pb2.Mailbox:
-    """A stored mailbox as callers see it. Threads are not counted yet."""
+    """Convert a stored mailbox record to the Mailbox message of the API, without thread counts."""
     shown = mailbox_pb2.Mailbox(
         id=tokens.mailbox_id(record.mailbox),
         parent_id=tokens.mailbox_id(record.parent) if record.parent else "",
@@ -123,7 +123,10 @@ def retention(asked: mailbox_pb2.Retention) -> record_pb2.RetentionRule:
 
 
 class Messages:
-    """Stored messages of one account as callers see them, at one view of the shard."""
+    """Converts the stored message records of one account to Message objects of the API.
+
+    Mailbox data is looked up in a single view of the shard and cached.
+    """
 
     def __init__(
         self, view: View, account_id: str, shown: message_pb2.MessageView.ValueType
@@ -141,7 +144,8 @@ class Messages:
             message.original_id = tokens.message_id(record.original_message)
         message.internal_time_ms = record.internal_time_ms
         message.created_modseq, message.modseq = record.created_modseq, record.modseq
-        if record.keywords:  # most new mail has none, and that costs
+        # Most new messages have no keywords, and extend() is slow even for an empty list.
+        if record.keywords:
             message.keywords.extend(record.keywords[:])
         places: Sequence[record_pb2.MembershipRecord] = record.memberships[:]
         if len(places) > 1:
@@ -163,21 +167,27 @@ class Messages:
         return message
 
     def places_of(self, record: record_pb2.MessageRecord) -> tuple[tuple[int, int], ...]:
-        """What `show` says of a message beyond its record: its mailboxes with their UIDVALIDITY."""
+        """Return the (mailbox number, UIDVALIDITY) pair of each mailbox that a message is in.
+
+        These pairs are the only input of to_proto() that is not in the message record.
+        """
         return tuple(
             [(each.mailbox, self._mailbox(each.mailbox)[1]) for each in record.memberships[:]]
         )
 
     def agrees(self, places: tuple[tuple[int, int], ...]) -> bool:
-        """Whether they are the same here and now."""
+        """Return whether each (mailbox number, UIDVALIDITY) pair is still current in this view."""
         if places not in self._agreed:
             if any(self._mailbox(number)[1] != known for number, known in places):
                 return False
-            self._agreed.add(places)  # for the other messages of one mailbox
+            self._agreed.add(places)  # Other messages of the same mailbox have the same pairs.
         return True
 
     def _mailbox(self, number: int) -> tuple[str, int]:
-        """Id and UIDVALIDITY; 0: it is gone (of what was expunged, or a moment ago)."""
+        """Return the id and the UIDVALIDITY of a mailbox.
+
+        The UIDVALIDITY is 0 if it was deleted.
+        """
         known = self._mailboxes.get(number)
         if known is None:
             try:
@@ -192,12 +202,12 @@ def add_memberships(
     shown: RepeatedCompositeFieldContainer[message_pb2.Membership],
     stored: Sequence[command_pb2.StoredMembership],
 ) -> None:
-    """Memberships as a reply of the state machine has them."""
+    """Convert the memberships in a state machine reply, and append them to a response field."""
     places = stored[:]
     if len(places) > 1:
         places = sorted(places, key=lambda each: tokens.mailbox_id(each.mailbox))
     for each in places:
-        place = shown.add()  # filled so in a third of the time that its constructor takes
+        place = shown.add()  # Assigning fields is faster than passing them to the constructor.
         place.mailbox_id, place.uid_validity = tokens.mailbox_id(each.mailbox), each.uid_validity
         place.uid, place.deleted = each.uid, each.deleted
         place.saved_time_ms, place.modseq = each.saved_ms, each.modseq
@@ -211,11 +221,11 @@ def _attributes(stored: Iterable[record_pb2.Attribute]) -> dict[str, str]:
     return {each.key: each.value for each in stored}
 
 
-# ---- errors --------------------------------------------------------------------------------------
+# ---- Errors --------------------------------------------------------------------------------------
 
 
 def refusal(said: command_pb2.Refusal) -> errors.MailraftError:
-    """A refusal of the state machine, its numbers turned into the reason's detail."""
+    """Convert a rejection by the state machine to the corresponding API error with its details."""
     numbers = {each.key: each.value for each in said.metadata}
     match said.reason:
         case error_pb2.ERROR_REASON_BAD_FIELD:

@@ -1,8 +1,8 @@
-"""Makes anew what was derived from stored mail with older rules, on the leader of each shard.
+"""A background task that parses stored messages again after the MIME parser has changed.
 
-Slowly, beside all other work: a few messages at a time go through the log, so that every replica
-has the same bytes (mailstore/upkeep/derivation.py). Only once the cluster's feature level says that
-no node is left that has the older rules.
+It runs slowly on the leader of each shard. The new metadata goes through the log, a few messages at
+a time, so every replica stores the same bytes (see mailstore/maintenance/derivation.py). The task
+starts only when the cluster's feature level guarantees that no node has the older parser.
 """
 
 from __future__ import annotations
@@ -26,14 +26,19 @@ from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
-MESSAGES_PER_S = 200  # of a node, while its loop is on time: about 5% of a core
-LOOK_COST = 4  # what looking for them costs, in messages
-PAUSE_S = 5.0  # between two looks while there is nothing to do
+MESSAGES_PER_S = 200  # The rate limit per node while its event loop is not lagging.
+LOOK_COST = 4  # The cost of scanning for one batch, counted in messages.
+PAUSE_S = 5.0  # The interval between checks while there is nothing to do.
 STEP_DEADLINE_S = 10.0
 
 
 class DeriveAgain:
-    """One a node. `run` until cancelled. replicas: those that upkeep may change now."""
+    """Parses messages with outdated metadata again.
+
+    Each node runs one until it is cancelled.
+
+    `replicas` returns the local replicas in which maintenance is currently allowed.
+    """
 
     def __init__(
         self,
@@ -51,7 +56,9 @@ class DeriveAgain:
                 await asyncio.sleep(PAUSE_S)
 
     async def turn(self) -> bool:
-        """A step in every shard that is led here; whether there may be more."""
+        """Process one batch in each shard that this node leads, and return whether more may
+        remain.
+        """
         if self._node.cluster.feature_level < PARSER_LEVEL:
             return False
         more = False
@@ -60,7 +67,11 @@ class DeriveAgain:
                 try:
                     more |= await self._step(replica)
                 except errors.MailraftError as error:
-                    log.info("shard %d: deriving anew waits: %s", replica.group, error)
+                    log.info(
+                        "shard %d: reparsing of stored messages is postponed: %s",
+                        replica.group,
+                        error,
+                    )
         return more
 
     async def _step(self, replica: Replica) -> bool:
@@ -84,14 +95,20 @@ class DeriveAgain:
             await replica.propose(command, deadline_s=deadline_s)
         self._derived.inc(len(asked.messages))
         if step.done_before == derivation.END:
-            log.info("shard %d: all mail is read by the rules of today", replica.group)
+            log.info(
+                "shard %d: all stored messages have been parsed with the current parser version",
+                replica.group,
+            )
         await self._throttle.spent(0, LOOK_COST + len(asked.messages), MESSAGES_PER_S)
         return True
 
     async def _derive(
         self, replica: Replica, account_id: str, message: record_pb2.MessageRecord
     ) -> bytes:
-        """Empty: it cannot be read now, and keeps what it has."""
+        """Parse a stored message again and return its serialized metadata.
+
+        Returns empty bytes if the message cannot be read, in which case it keeps its old metadata.
+        """
         call = Call(self._node, self._node.now_s() + STEP_DEADLINE_S)
         try:
             row = queries.body(replica.view, account_id, message.body.index, message.body.ordinal)
@@ -99,7 +116,9 @@ class DeriveAgain:
             derived, _ = await asyncio.to_thread(derived_of, None, raw)
         except Exception as error:  # noqa: BLE001 - no mail may stop the node, whatever is in it
             log.warning(
-                "shard %d: a message keeps what was derived before: %s", replica.group, error
+                "shard %d: cannot reparse a message, so it keeps its old metadata: %s",
+                replica.group,
+                error,
             )
             return b""
         return derived

@@ -1,7 +1,7 @@
-"""Read levels: how fresh a read is (mailraft.v1.Consistency).
+"""Read consistency levels: how up to date a read must be (mailraft.v1.Consistency).
 
-A level is a promise, and never silently lowered. SESSION without min_state promises no more than
-LOCAL does: a session that has neither written nor read has nothing to see again.
+A level is a guarantee and is never lowered silently. SESSION without min_state guarantees no more
+than LOCAL, because a session that has neither written nor read has no earlier state to observe.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from mailraft.node.services.base import Call
 from mailraft.v1 import cluster_pb2, common_pb2, error_pb2
 from mailraft.wire import errors, tokens
 
-CATCH_UP_MS = 200  # for a replica that is behind, before the caller tries another
+# How long a read waits for a lagging replica before the client is told to try another.
+CATCH_UP_MS = 200
 
 DEFAULT = common_pb2.CONSISTENCY_SESSION
 CONSISTENCIES = tuple(level for level in common_pb2.Consistency.values() if level)
@@ -33,7 +34,7 @@ MAX_STALENESS_MS = 3_600_000
 
 
 class Reading(NamedTuple):
-    """One account at one moment. Valid until the handler next awaits."""
+    """The state of one account at a read point. It is valid until the handler next awaits."""
 
     replica: Replica
     view: View
@@ -42,11 +43,11 @@ class Reading(NamedTuple):
     account: record_pb2.AccountRecord
 
 
-# ---- options -------------------------------------------------------------------------------------
+# ---- Read options --------------------------------------------------------------------------------
 
 
 class ReadLevel(NamedTuple):
-    """What a read asks for, the cluster's default filled in."""
+    """The consistency level of a read and its parameters, with the cluster's default applied."""
 
     asked: common_pb2.Consistency.ValueType
     replicas: int = 0
@@ -58,7 +59,10 @@ def default(policy: cluster_pb2.LevelPolicy) -> common_pb2.Consistency.ValueType
 
 
 def level_of(options: common_pb2.ReadOptions, call: Call) -> ReadLevel:
-    """Raises BAD_FIELD, also for an option of another level."""
+    """Return the requested read consistency level, or the default if none is requested.
+
+    Raises BAD_FIELD for an unknown level, or for an option that belongs to a different level.
+    """
     asked = options.consistency
     if not asked:
         asked = DEFAULT if options.min_state else default(call.node.policy())
@@ -68,30 +72,33 @@ def level_of(options: common_pb2.ReadOptions, call: Call) -> ReadLevel:
 @functools.lru_cache(maxsize=64)
 def _level(asked: common_pb2.Consistency.ValueType, replicas: int, max_age_ms: int) -> ReadLevel:
     if asked not in CONSISTENCIES:
-        raise validate.bad("read_options.consistency", f"{asked} is no level")
+        raise validate.bad("read_options.consistency", f"{asked} is not a valid consistency level")
     if replicas and asked != common_pb2.CONSISTENCY_QUORUM:
         name = common_pb2.Consistency.Name(asked)
         raise validate.bad("read_options.replicas", f"must be 0 with {name}")
     if asked == common_pb2.CONSISTENCY_BOUNDED:
         if not 1 <= max_age_ms <= MAX_STALENESS_MS:
-            raise validate.bad("read_options.max_staleness_ms", f"1 to {MAX_STALENESS_MS}")
+            raise validate.bad(
+                "read_options.max_staleness_ms", f"must be between 1 and {MAX_STALENESS_MS}"
+            )
     elif max_age_ms:
         name = common_pb2.Consistency.Name(asked)
         raise validate.bad("read_options.max_staleness_ms", f"must be 0 with {name}")
     return ReadLevel(asked, replicas, max_age_ms)
 
 
-@functools.lru_cache(maxsize=4096)  # a session asks for the same until the account changes
+@functools.lru_cache(maxsize=4096)  # A session sends the same token until the account changes.
 def _min_state(token: str) -> tokens.State:
     return validate.state(token, "read_options.min_state")
 
 
-# ---- reads ---------------------------------------------------------------------------------------
+# ---- Reads ---------------------------------------------------------------------------------------
 
 
 async def read(account_id: str, options: common_pb2.ReadOptions, call: Call) -> Reading:
-    """The account at the level that is asked for. Raises REPLICA_NOT_FOUND, NOT_LEADER,
-    REPLICA_LAGGING, STATE_TOO_OLD and ACCOUNT_NOT_FOUND.
+    """Return a snapshot of an account at the consistency level that `options` requests.
+
+    Raises REPLICA_NOT_FOUND, NOT_LEADER, REPLICA_LAGGING, STATE_TOO_OLD or ACCOUNT_NOT_FOUND.
     """
     level = level_of(options, call)
     min_state = options.min_state
@@ -110,7 +117,7 @@ async def read(account_id: str, options: common_pb2.ReadOptions, call: Call) -> 
         try:
             point, account = await _caught_up(replica, account_id, level, wanted, point, call)
         finally:
-            # The account may have been replaced while the read waited. Then that is the error.
+            # If the account was replaced while the read waited, that error takes precedence.
             if expected is not None:
                 incarnations.check(replica.view, account_id, expected)
         state = convert.state_token(account)
@@ -124,9 +131,10 @@ async def _with_incarnation(
     point: ReadPoint,
     call: Call,
 ) -> ReadPoint:
-    """Returns a read point that has the expected incarnation, or raises ACCOUNT_NOT_FOUND.
+    """Return a read point that has the expected incarnation, or raise ACCOUNT_NOT_FOUND.
 
-    A replica that lags may not have the incarnation yet, so it asks a quorum before it denies it.
+    A lagging replica may not have the incarnation yet, so its absence is confirmed with a
+    linearizable read.
     """
     if point.consistency_met != common_pb2.CONSISTENCY_LINEARIZABLE:
         certain = await replica.read(
@@ -145,7 +153,10 @@ async def _caught_up(
     point: ReadPoint,
     call: Call,
 ) -> tuple[ReadPoint, record_pb2.AccountRecord]:
-    """Where an account may be read that is not there, or not at the very state that is wanted."""
+    """Return a read point and the record of an account that was missing or not at `min_state`.
+
+    Waits for the replica to catch up if necessary.
+    """
     if wanted is not None and not _reached(point, account_id, wanted):
         point = await _wait_for(replica, account_id, wanted, point, call)
     try:
@@ -154,7 +165,8 @@ async def _caught_up(
         denied = refused.reason == error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND
         if not denied or wanted is not None or level.asked != DEFAULT:
             raise
-        # Mail to an account that is "not there" is bounced: a replica that is a moment behind asks.
+        # Mail for a nonexistent account is bounced, so a replica that may be lagging confirms the
+        # absence with a linearizable read.
         certain = await replica.read(
             common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s
         )
@@ -164,15 +176,17 @@ async def _caught_up(
 
 
 async def with_read_indexes(requests: Iterable[Any], call: Call) -> Call:
-    """The call for the reads of a batch. LINEARIZABLE reads of one shard share a read index, since
-    all of them came before it is asked for. If that fails, each of them raises the error.
+    """Return a copy of `call` with one shared read index per shard for the reads of a batch.
+
+    The LINEARIZABLE reads of a shard can share a read index because all of them arrived before it
+    was requested. If obtaining the read index fails, each of those reads raises the error.
     """
     replicas: dict[GroupId, Replica] = {}
     for request in requests:
         if request.read_options.consistency == common_pb2.CONSISTENCY_LINEARIZABLE:
             try:
                 replica = call.node.replica_for_account(request.account_id)
-            except errors.StaleRouteError:  # the read itself says so
+            except errors.StaleRouteError:  # The read itself reports this error.
                 continue
             replicas[replica.group] = replica
     if not replicas:
@@ -190,13 +204,16 @@ async def _read_point(replica: Replica, call: Call) -> ReadPoint | errors.Mailra
 
 
 async def at(replica: Replica, level: ReadLevel, call: Call) -> ReadPoint:
-    """A replica at the level that is asked for. Raises as Replica.read, and QUORUM_UNAVAILABLE."""
+    """Wait until a replica satisfies a read consistency level, and return the point to read at.
+
+    Raises the errors of Replica.read, and QUORUM_UNAVAILABLE.
+    """
     if level.asked == common_pb2.CONSISTENCY_QUORUM:
         return await _at_freshest(replica, level.replicas, call)
     known = call.points.get(replica.group)
     if known is not None and level.asked == common_pb2.CONSISTENCY_LINEARIZABLE:
         if isinstance(known, errors.MailraftError):
-            raise copy.copy(known)  # raised many times one object would grow its traceback
+            raise copy.copy(known)  # Raising the same object repeatedly would grow its traceback.
         if known.index == replica.applied_index:
             return known
         return replace(known, view=replica.view, index=replica.applied_index)
@@ -204,18 +221,24 @@ async def at(replica: Replica, level: ReadLevel, call: Call) -> ReadPoint:
 
 
 async def _at_freshest(replica: Replica, count: int, call: Call) -> ReadPoint:
-    """The replica, once it has applied what any of `count` had (0: a majority of the voters)."""
+    """Wait until a replica has applied as much as the most advanced of `count` replicas.
+
+    A `count` of 0 means a majority of the voters. Returns the point to read at.
+    """
     own = call.node.position(replica.group)
     if own is None:
-        raise replica.lagging("it does not run")
+        raise replica.lagging("the replica is not running")
     count = count or len(own.voters) // 2 + 1
     if count > len(own.voters):
-        raise validate.bad("read_options.replicas", f"the shard has {len(own.voters)} voters")
+        raise validate.bad(
+            "read_options.replicas", f"must not exceed the shard's {len(own.voters)} voters"
+        )
     asked = call.node.other_positions(own, replica.group, count - 1, deadline_s=call.deadline_s)
     positions = [own, *await asked]
     if len(positions) < count:
         raise errors.QuorumUnavailableError(
-            f"{len(positions)} of {count} replicas of shard {replica.group} answer",
+            f"only {len(positions)} of the required {count} replicas of shard "
+            f"{replica.group} responded",
             detail=error_pb2.QuorumUnavailable(
                 shard=replica.group, needed=count, reachable=len(positions)
             ),
@@ -224,7 +247,7 @@ async def _at_freshest(replica: Replica, count: int, call: Call) -> ReadPoint:
     deadline_s = min(call.deadline_s, call.node.now_s() + CATCH_UP_MS / 1000)
     while replica.applied_index < best.applied_index:
         if not await replica.wait_applied(deadline_s=deadline_s):
-            raise replica.lagging("another has applied more", best.replica)
+            raise replica.lagging("another replica has applied more entries", best.replica)
     point = await replica.read(common_pb2.CONSISTENCY_QUORUM, deadline_s=call.deadline_s)
     complete = quorum_reads.covers(positions, point.index)
     return replace(point, complete=complete, replicas=count)
@@ -238,7 +261,7 @@ def served_read(replica: Replica, point: ReadPoint, call: Call) -> common_pb2.Se
     return served
 
 
-@functools.lru_cache(maxsize=64)  # the same for the reads of a millisecond
+@functools.lru_cache(maxsize=64)  # Consecutive reads usually have the same values.
 def _served(
     level: common_pb2.Consistency.ValueType,
     where: tuple[int, int, str, int],
@@ -256,8 +279,10 @@ def of_shard(shard: int, required: int, call: Call) -> Replica:
         if replica.group == shard and required in (0, replica.replica):
             return replica
     if required:
-        raise errors.ReplicaNotFoundError(f"replica {required} of shard {shard} is not here")
-    raise errors.ShardNotFoundError(f"no replica of shard {shard} is here")
+        raise errors.ReplicaNotFoundError(
+            f"replica {required} of shard {shard} is not on this node"
+        )
+    raise errors.ShardNotFoundError(f"shard {shard} has no replica on this node")
 
 
 def _replica(account_id: str, required: int, call: Call) -> Replica:
@@ -273,7 +298,9 @@ def _replica(account_id: str, required: int, call: Call) -> Replica:
 
 
 def _no_replica(required: int) -> errors.ReplicaNotFoundError:
-    return errors.ReplicaNotFoundError(f"replica {required} of this account is not here")
+    return errors.ReplicaNotFoundError(
+        f"replica {required} of the account's shard is not on this node"
+    )
 
 
 async def _wait_for(
@@ -283,7 +310,8 @@ async def _wait_for(
     point: ReadPoint,
     call: Call,
 ) -> ReadPoint:
-    # A linearizable view has every state that was ever answered. Another one is not of this store.
+    # A linearizable view contains every state that was ever returned, so the token must be from a
+    # different cluster.
     if point.consistency_met == common_pb2.CONSISTENCY_LINEARIZABLE:
         raise too_old()
     deadline_s = min(call.deadline_s, call.node.now_s() + CATCH_UP_MS / 1000)
@@ -291,19 +319,22 @@ async def _wait_for(
         point = replace(point, view=replica.view, index=replica.applied_index)
         if _reached(point, account_id, wanted):
             return point
-    if replica.leadership.leading:  # no replica is ahead of it: with a quorum it is certain
+    # No replica is ahead of the leader, so a linearizable read is conclusive.
+    if replica.leadership.leading:
         certain = await replica.read(
             common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=call.deadline_s
         )
         if _reached(certain, account_id, wanted):
             return replace(certain, consistency_met=point.consistency_met)
         raise too_old()
-    raise replica.lagging("it has not seen min_state yet")
+    raise replica.lagging("the replica has not reached min_state yet")
 
 
 def _reached(point: ReadPoint, account_id: str, wanted: tokens.State) -> bool:
-    """Whether the view has this state. STATE_TOO_OLD when a later life of the account began, unless
-    the caller knows that the earlier one is over.
+    """Return whether the account has reached the state `min_state` at a read point.
+
+    Raises STATE_TOO_OLD if the account has a later incarnation, unless the token shows that the
+    client knows of the deletion.
     """
     try:
         state = convert.state_of(queries.account_state(point.view, account_id))
@@ -312,14 +343,15 @@ def _reached(point: ReadPoint, account_id: str, wanted: tokens.State) -> bool:
             raise
         if point.consistency_met == common_pb2.CONSISTENCY_LINEARIZABLE:
             raise
-        return False  # not created here yet
+        return False  # This replica may not have applied the creation of the account yet.
     if wanted.incarnation < state.incarnation and not wanted.ended:
         raise too_old()
     return (wanted.incarnation, wanted.modseq) <= (state.incarnation, state.modseq)
 
 
 def too_old() -> errors.StateTooOldError:
-    """The error for a state of another incarnation."""
+    """Return the STATE_TOO_OLD error for a state token of a different account incarnation."""
     return errors.StateTooOldError(
-        "the state is of another life of the account, or of another store"
+        "the state token belongs to a different incarnation of the account or to a "
+        "different cluster; resynchronize in full"
     )

@@ -1,7 +1,7 @@
-"""Validates requests. Raises BAD_FIELD with the path of the field.
+"""Validates the fields of requests, raising BAD_FIELD with the path of the invalid field.
 
-The state machine checks the same bounds again. Here they are checked early, so that nothing is
-proposed, and the error has the path of the field.
+The state machine checks the same limits again. Checking them here avoids proposing an invalid
+command and lets the error name the request's field.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from mailraft.wire import errors, limits, tokens
 
 RECIPIENTS_PER_CALL_MAX = limits.RECIPIENTS_PER_CALL_MAX
 TARGETS_PER_CALL_MAX = limits.TARGETS_PER_CALL_MAX
-UID_RANGES_MAX = 20_000  # pairs
-INTERNAL_TIME_MAX_MS = (1 << 48) - 1  # about the year 10889; as much before 1970
+UID_RANGES_MAX = 20_000  # The maximum number of (first, last) pairs in a UID set.
+INTERNAL_TIME_MAX_MS = (1 << 48) - 1  # About the year 10889. The same limit applies before 1970.
 UINT32_MAX = 2**32 - 1
 
 # RFC 8621 section 4.1.1
@@ -33,46 +33,53 @@ def bad(field: str, what: str) -> errors.BadFieldError:
 
 
 def account_id(asked: str) -> None:
-    """1 to 255 bytes, any characters: opaque (gRPC has seen to it that it is UTF-8)."""
+    """Raise BAD_FIELD unless an account id is 1 to 255 bytes long. Any characters are allowed."""
     if not 1 <= len(asked.encode()) <= limits.ACCOUNT_ID_MAX_BYTES:
-        raise bad("account_id", f"1 to {limits.ACCOUNT_ID_MAX_BYTES} bytes")
+        raise bad("account_id", f"must be 1 to {limits.ACCOUNT_ID_MAX_BYTES} bytes long")
 
 
 def request_id(asked: bytes) -> None:
-    """A UUIDv7 (RFC 9562 section 5.7). The shard checks its time by its own clock."""
+    """Raise BAD_FIELD unless a request id is a UUIDv7 (RFC 9562 section 5.7).
+
+    The state machine checks the id's timestamp against the shard's clock.
+    """
     if len(asked) != 16 or asked[6] >> 4 != 7 or asked[8] >> 6 != 2:
-        raise bad("request_id", "a UUIDv7 of 16 bytes")
+        raise bad("request_id", "must be a 16-byte UUIDv7")
 
 
 def keywords(asked: Sequence[str], field: str) -> list[str]:
-    """In lower case, sorted, each once."""
+    """Validate keywords and return them in lower case, sorted and without duplicates."""
     if not asked:
         return []
     folded = {
         _keyword(keyword) if len(keyword) <= limits.KEYWORD_MAX_BYTES else None for keyword in asked
     }
     if None in folded:
-        what = '1 to 255 printable ASCII characters, none of ( ) { ] % * " \\'
+        what = 'each keyword must be 1 to 255 printable ASCII characters, except ( ) { ] % * " \\'
         raise bad(field, what)
     if len(folded) > limits.KEYWORDS_PER_MESSAGE_MAX:
         raise errors.LimitReachedError(
-            f"{field}: at most {limits.KEYWORDS_PER_MESSAGE_MAX}",
+            f"{field}: must contain at most {limits.KEYWORDS_PER_MESSAGE_MAX} keywords",
             metadata={"limit": "keywords_per_message", "max": str(limits.KEYWORDS_PER_MESSAGE_MAX)},
         )
     return sorted(keyword for keyword in folded if keyword is not None)
 
 
-@functools.lru_cache(maxsize=4096)  # never of a long one: it would be kept
+# Callers check the length first, so that long strings are not cached.
+@functools.lru_cache(maxsize=4096)
 def _keyword(keyword: str) -> str | None:
     return keyword.lower() if _KEYWORD.fullmatch(keyword) else None
 
 
 def targets(asked: Sequence[message_pb2.MailboxTarget], field: str) -> list[command_pb2.Target]:
-    """Where to put a message; an id that this store never gives is MAILBOX_NOT_FOUND."""
+    """Validate the target mailboxes of a message and convert them for a command.
+
+    Raises MAILBOX_NOT_FOUND for a malformed mailbox id.
+    """
     if not asked:
         return []
     if len(asked) > limits.TARGETS_PER_MESSAGE_MAX:
-        raise bad(field, f"at most {limits.TARGETS_PER_MESSAGE_MAX}")
+        raise bad(field, f"must contain at most {limits.TARGETS_PER_MESSAGE_MAX} mailboxes")
     found = []
     for each in asked:
         match each.WhichOneof("target"):
@@ -81,15 +88,15 @@ def targets(asked: Sequence[message_pb2.MailboxTarget], field: str) -> list[comm
             case "role":
                 found.append(command_pb2.Target(role=role(each.role, field)))
             case _:
-                raise bad(field, "each is a mailbox_id or a role")
+                raise bad(field, "each target must have a mailbox_id or a role")
     if len({(each.mailbox, each.role) for each in found}) != len(found):
-        raise bad(field, "each at most once")
+        raise bad(field, "must not contain duplicates")
     return found
 
 
 def role(asked: int, field: str) -> int:
     if not asked or asked not in _ROLES:
-        raise bad(field, f"{asked} is no role")
+        raise bad(field, f"{asked} is not a valid mailbox role")
     return asked
 
 
@@ -97,66 +104,70 @@ def view(
     asked: message_pb2.MessageView.ValueType, *, with_bytes: bool = False
 ) -> message_pb2.MessageView.ValueType:
     if asked not in _VIEWS:
-        raise bad("view", f"{asked} is no view")
+        raise bad("view", f"{asked} is not a valid message view")
     if asked == message_pb2.MESSAGE_VIEW_HEADER and not with_bytes:
-        raise bad("view", "HEADER is of GetMessage and BatchGetMessages")
+        raise bad("view", "HEADER is supported only by GetMessage and BatchGetMessages")
     return asked or message_pb2.MESSAGE_VIEW_BASIC
 
 
 def page_size(
     asked: int, default: int = limits.PAGE_SIZE_DEFAULT, cap: int = limits.PAGE_SIZE_MAX
 ) -> int:
-    """0 is the default, above the cap is the cap."""
+    """Return the effective page size: `default` if the request has 0, and at most `cap`."""
     return min(asked or default, cap)
 
 
 def internal_time(asked: int, field: str) -> int:
     if abs(asked) > INTERNAL_TIME_MAX_MS:
-        raise bad(field, "out of range")
+        raise bad(field, "the time is out of range")
     return asked
 
 
 def mailbox_name(asked: str, field: str) -> None:
     if not 1 <= len(asked.encode()) <= limits.MAILBOX_NAME_MAX_BYTES:
-        raise bad(field, f"1 to {limits.MAILBOX_NAME_MAX_BYTES} bytes")
+        raise bad(field, f"must be 1 to {limits.MAILBOX_NAME_MAX_BYTES} bytes long")
     if _CONTROL.search(asked):
-        raise bad(field, "no control characters")
+        raise bad(field, "must not contain control characters")
 
 
 def size(asked: str, field: str, maximum: int, *, least: int = 1) -> None:
-    """In bytes."""
+    """Raise BAD_FIELD unless a string is `minimum` to `maximum` bytes long in UTF-8."""
     if not least <= len(asked.encode()) <= maximum:
-        raise bad(field, f"{least} to {maximum} bytes")
+        raise bad(field, f"must be {least} to {maximum} bytes long")
 
 
 def attributes(asked: Mapping[str, str], field: str) -> None:
     if len(asked) > limits.ATTRIBUTES_MAX:
         raise errors.LimitReachedError(
-            f"{field}: at most {limits.ATTRIBUTES_MAX}",
+            f"{field}: must contain at most {limits.ATTRIBUTES_MAX} attributes",
             metadata={"limit": "attributes", "max": str(limits.ATTRIBUTES_MAX)},
         )
     for key, value in asked.items():
         if not key or max(len(key.encode()), len(value.encode())) > limits.ATTRIBUTE_MAX_BYTES:
-            raise bad(field, f"keys 1 to {limits.ATTRIBUTE_MAX_BYTES} bytes, values no longer")
+            raise bad(
+                field,
+                "keys must not be empty, and keys and values must be at most "
+                f"{limits.ATTRIBUTE_MAX_BYTES} bytes long",
+            )
 
 
 def state(asked: str, field: str) -> tokens.State:
     try:
         return tokens.decode_state(asked)
     except ValueError:
-        raise bad(field, "is not a state") from None
+        raise bad(field, "is not a valid state token") from None
 
 
 def incarnation(asked: str) -> command_pb2.Incarnation:
-    """Parses an Account.incarnation that a caller has given as a precondition."""
+    """Parse an Account.incarnation that a client sent as a precondition, or raise BAD_FIELD."""
     try:
         restore_epoch, creation_index = tokens.decode_incarnation(asked)
         return command_pb2.Incarnation(restore_epoch=restore_epoch, creation_index=creation_index)
     except ValueError:
-        raise bad("incarnation", "is not the incarnation of an account") from None
+        raise bad("incarnation", "is not a valid account incarnation") from None
 
 
-# ---- ids: one that is not of this store names nothing --------------------------------------------
+# ---- Object ids: a malformed id is reported as not found -----------------------------------------
 
 
 def mailbox_id(asked: str) -> int:
@@ -187,14 +198,14 @@ def blob_id(asked: str) -> tuple[int, int]:
 
 
 def uid_set(asked: common_pb2.UidSet, field: str) -> list[tuple[int, int]]:
-    """Its ranges, as pairs. 4294967295 as the last means all above."""
+    """Validate a UID set and return its (first, last) pairs. A last UID of 4294967295 means `*`."""
     if not asked.uid_validity:
         raise bad(f"{field}.uid_validity", "must not be 0")
     return uid_ranges(asked.ranges, f"{field}.ranges")
 
 
 def uid_ranges(numbers: Sequence[int], field: str) -> list[tuple[int, int]]:
-    """Ranges of UIDs, as pairs."""
+    """Validate a flat list of UID range bounds and return its (first, last) pairs."""
     try:
         return uid_sets.parse_range_list(numbers, UID_RANGES_MAX)
     except ValueError as error:
@@ -205,5 +216,5 @@ def unique(asked: Iterable[str], field: str) -> None:
     seen: set[str] = set()
     for each in asked:
         if each in seen:
-            raise bad(field, "without repetition")
+            raise bad(field, "must not contain duplicates")
         seen.add(each)

@@ -1,1 +1,1 @@
-"""Accounts and mailboxes: their services, and what an account uses."""
+"""RPC handlers for accounts, mailboxes, passwords and aliases."""

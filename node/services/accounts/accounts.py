@@ -1,4 +1,4 @@
-"""AccountService."""
+"""The handlers of AccountService, which creates, reads, updates, deletes and lists accounts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ class Accounts:
         mutations.check(request)
         account = request.account
         if request.write_options.if_in_state:
-            raise validate.bad("write_options.if_in_state", "must be empty: there is no state yet")
+            raise validate.bad(
+                "write_options.if_in_state", "must be empty because a new account has no state yet"
+            )
         if account.account_id and account.account_id != request.account_id:
             raise validate.bad("account.account_id", "must be empty or equal account_id")
         validate.attributes(account.attributes, "account.attributes")
@@ -58,7 +60,8 @@ class Accounts:
         validate.account_id(request.account_id)
         at = await read_levels.read(request.account_id, request.read_options, call)
         record = await self._usage.account(at.replica, request.account_id, call)
-        at.served.index = at.replica.applied_index  # counting may have taken a while
+        # Counting the usage may have let the replica apply more entries.
+        at.served.index = at.replica.applied_index
         return pb.GetAccountResponse(
             state=convert.state_token(record),
             served=at.served,
@@ -99,14 +102,19 @@ class Accounts:
     async def ListAccounts(
         self, request: pb.ListAccountsRequest, call: Call
     ) -> pb.ListAccountsResponse:
-        """Of one node: without `shards` those that it leads, so that asking every node lists each
-        account once; with `shards` those of them that have a replica here. A shard that is not here
-        is unreachable: the router asks another node.
+        """Return a page of the accounts in this node's shards.
+
+        If `shards` is empty, the shards that this node leads are listed, so querying every node
+        returns each account once. A requested shard that has no replica on this node is reported as
+        unreachable, and the router then queries another node.
         """
         options = request.read_options
         level = read_levels.level_of(options, call)
         if options.min_state or options.require_replica:
-            raise validate.bad("read_options", "min_state and require_replica are of one account")
+            raise validate.bad(
+                "read_options",
+                "min_state and require_replica apply only to requests for a single account",
+            )
         here = {replica.group: replica for replica in call.node.replicas()}
         shards = sorted(set(request.shards)) or sorted(
             group for group, replica in here.items() if replica.leadership.leading
@@ -132,7 +140,7 @@ class Accounts:
 
 
 class _Page:
-    """A page of accounts, filled shard by shard."""
+    """Builds one page of a ListAccounts response, shard by shard."""
 
     def __init__(self, usage: Usage, bound: tuple[str | int, ...], count: int) -> None:
         self.response = pb.ListAccountsResponse()
@@ -142,7 +150,9 @@ class _Page:
     async def add(
         self, replica: Replica, after: str, level: read_levels.ReadLevel, call: Call
     ) -> bool:
-        """Accounts of one shard behind `after`; whether the page is full with them."""
+        """Add the accounts of one shard that follow `after`, and return whether the page is
+        full.
+        """
         if not self._left:
             return self._end(replica, after)
         point = await read_levels.at(replica, level, call)
@@ -153,7 +163,7 @@ class _Page:
             if record.doomed_mailboxes:
                 try:
                     record = await self._usage.account(replica, account_id, call)
-                except Refused:  # deleted while it was counted
+                except Refused:  # The account was deleted while its usage was being counted.
                     after = account_id
                     continue
             shown = convert.account(account_id, record)
@@ -183,7 +193,7 @@ def _opened(token: str, bound: tuple[str | int, ...]) -> tuple[int, str]:
 def _update(request: pb.UpdateAccountRequest) -> command_pb2.UpdateAccount:
     paths = set(request.update_mask.paths)
     if not paths or not paths <= set(_MASK):
-        raise validate.bad("update_mask", f"one or more of {', '.join(_MASK)}")
+        raise validate.bad("update_mask", f"must contain one or more of: {', '.join(_MASK)}")
     account = request.account
     action = command_pb2.UpdateAccount(account_id=request.account_id)
     if paths & {"quota", "quota.max_bytes"}:

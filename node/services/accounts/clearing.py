@@ -1,8 +1,9 @@
-"""Clears what is left of deleted mailboxes and accounts before a call that would notice it.
+"""Finishes the removal of deleted mailboxes and accounts when a call depends on it.
 
-A large mailbox is cleared in steps after it was deleted (docs/decisions/0006). Until then the state
-machine counts its messages, and knows of no way to bring them back. So a command that was refused
-for what may be gone, and an undeletion, has those steps done first, and is tried again.
+A large mailbox is emptied in steps after its deletion (decision 0006). Until that is finished, the
+state machine still counts its messages against the quota and cannot undelete them. The remaining
+steps are therefore run before an undelete, and before retrying a command that may have been
+rejected because of those messages.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from mailraft.node.services.base import Call
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 
-# Of a call's time, what is left for the call itself.
+# This much of a call's deadline is reserved for the call's own work.
 CALL_S = 0.5
 
 _OVER_QUOTA = error_pb2.ERROR_REASON_OVER_QUOTA
@@ -29,10 +30,11 @@ _OVERLOADED = error_pb2.ERROR_REASON_OVERLOADED
 async def finish(
     replica: Replica, account_id: str, call: Call, messages: Sequence[int] = ()
 ) -> bool:
-    """Clears what was deleted in an account, or only as far as these messages are. On the leader.
+    """Run an account's pending removal steps on the leader, and return whether there were any.
 
-    Answers whether there was anything to clear. Raises DEADLINE_EXCEEDED where it takes longer than
-    the call has; what was done stays done, so the next call gets further.
+    If `messages` is given, stop as soon as those messages have been removed. Raises
+    DEADLINE_EXCEEDED if the call runs out of time. Completed steps are kept, so a retry makes
+    further progress.
     """
     if chores.clearing(replica.view, prefix_of(account_id)) is None:
         return False
@@ -43,7 +45,7 @@ async def finish(
                     break
     except TimeoutError:
         raise errors.DeadlineExceededError(
-            "what was deleted in this account is still being cleared: try again"
+            "deleted mailboxes of this account are still being removed; retry the request"
         ) from None
     return True
 
@@ -51,7 +53,7 @@ async def finish(
 async def _step(replica: Replica, account_id: str, call: Call) -> bool:
     async with replica.upkeep:
         command = chores.clearing(replica.view, prefix_of(account_id))
-        if command is None:  # another did it meanwhile
+        if command is None:  # Another task finished the removal in the meantime.
             return False
         command.time_ms = call.node.stamp_ms()
         call.node.settle(command)
@@ -60,7 +62,10 @@ async def _step(replica: Replica, account_id: str, call: Call) -> bool:
 
 
 async def before(replica: Replica, command: command_pb2.Command, call: Call) -> None:
-    """As finish(), for all accounts of a command whose caller does not wait for a refusal."""
+    """Finish the pending removals in all accounts of a command before it is proposed.
+
+    This is needed at level ACCEPTED, where the client does not wait for a possible rejection.
+    """
     action = command.WhichOneof("action") or ""
     named = command.deliver.recipients if action == "deliver" else [getattr(command, action)]
     for each in named:
@@ -70,21 +75,23 @@ async def before(replica: Replica, command: command_pb2.Command, call: Call) -> 
 async def removed(
     replica: Replica, refusals: Mapping[str, command_pb2.Refusal], call: Call
 ) -> bool:
-    """Clears what the command may have been refused for, and answers whether to propose it again.
-    Where that takes too long the refusal becomes DEADLINE_EXCEEDED.
+    """Finish the removals that may have caused a command's rejections.
+
+    Returns whether the command should be proposed again. If an account's removal fails or times
+    out, its rejection is replaced with that error.
     """
     again = False
     for account_id, refusal in refusals.items():
         try:
             again |= await finish(replica, account_id, call)
-        except errors.MailraftError as error:  # others of the command may have been done
+        except errors.MailraftError as error:  # Other recipients of the command may have succeeded.
             refusal.Clear()
             refusal.reason, refusal.message = error.reason, error.message
     return again
 
 
 def refusals(command: command_pb2.Command, reply: object) -> Mapping[str, command_pb2.Refusal]:
-    """By account, refusals that clearing may remove."""
+    """Return the rejections in a reply that pending removals may have caused, by account id."""
     assert isinstance(reply, command_pb2.Reply)
     if reply.HasField("deliver"):
         return {

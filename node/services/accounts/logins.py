@@ -1,4 +1,4 @@
-"""LoginService: passwords and aliases."""
+"""The handlers of LoginService, which manages passwords and aliases."""
 
 from __future__ import annotations
 
@@ -22,9 +22,11 @@ from mailraft.v1 import common_pb2
 from mailraft.v1 import login_pb2 as pb
 from mailraft.wire import errors, feature_levels, limits, passwords, tokens
 
-# A check takes a core for 30 ms and more, and memory: one at a time, and few that wait.
+# Verifying a password is expensive in CPU time and memory, so checks run one at a time and their
+# queue is bounded.
 CHECKS_WAITING_MAX = 64
-# Phones and webmail log in again and again: what matched is not computed again for so long.
+# Mail clients log in repeatedly, so successful checks are cached, up to this time and this number
+# of entries.
 MATCHED_S, MATCHED_MAX = 600.0, 50_000
 # A login waits at most this long for its rehash to be committed.
 REHASH_TIMEOUT_S = 2.0
@@ -43,8 +45,8 @@ async def SetPassword(request: pb.SetPasswordRequest, call: Call) -> pb.SetPassw
     enabled = call.node.cluster.feature_level
     if needed > max(enabled, feature_levels.LOGINS):  # The command itself is gated at LOGINS.
         raise errors.FeatureNotEnabledError(
-            f"this password scheme needs feature level {needed}, and the cluster is at {enabled}: "
-            f"upgrade every node to {feature_levels.version_of(needed)}, then run "
+            f"this password scheme needs feature level {needed}, but the cluster is at level "
+            f"{enabled}; upgrade every node to {feature_levels.version_of(needed)}, then run "
             "`mailraft upgrade finalize`"
         )
     action = command_pb2.SetPassword(
@@ -84,11 +86,12 @@ async def ExportPasswords(
 
 
 class PasswordChecks:
-    """Serves CheckPassword. The work is bounded, because strangers can cause these calls."""
+    """The handler of CheckPassword. Its work is bounded because anyone can attempt a login."""
 
     def __init__(self) -> None:
         self._lock, self._waiting = asyncio.Lock(), 0
-        # This hash is verified for an unknown account, so that the refusal takes as long.
+        # This hash is verified for an unknown account, so that timing does not reveal which
+        # accounts exist.
         self._dummy_hash = passwords.hashed(secrets.token_urlsafe())
         self._matched = _Matched()
 
@@ -107,13 +110,13 @@ class PasswordChecks:
         # The state is read before the next await, so it belongs to the same account as the hashes.
         state = convert.state_token(queries.account(view, request.account_id))
         name = await self._verify(hashes, request.password, call)
-        # The login has succeeded in any case, and the next one repeats a failed rehash.
+        # The login has succeeded regardless, and the next login retries a failed rehash.
         with suppress(errors.MailraftError):
             await self._rehash(request, name, hashes[name], call)
         return pb.CheckPasswordResponse(served=served, name=name, state=state)
 
     async def _verify(self, hashes: Mapping[str, str], password: str, call: Call) -> str:
-        """Return the name of the matching password. Raises LoginFailedError."""
+        """Return the name of the hash that matches `password`, or raise LoginFailedError."""
         for cached, stored in hashes.items():
             if self._matched.has(stored, password, call.node.now_s()):
                 return cached
@@ -126,7 +129,7 @@ class PasswordChecks:
     async def _rehash(
         self, request: pb.CheckPasswordRequest, name: str, stored: str, call: Call
     ) -> None:
-        """Replace a weak hash by Argon2id, unless the password has been changed meanwhile."""
+        """Replace a weak password hash with an Argon2id hash, unless the password has changed."""
         enabled = call.node.cluster.feature_level >= feature_levels.PASSWORD_SCHEMES
         if not enabled or not passwords.needs_rehash(stored, request.password):
             return
@@ -143,9 +146,14 @@ class PasswordChecks:
         self._matched.add(new_hash, request.password)
 
     async def _compute(self, function: Callable[..., _T], *arguments: object) -> _T:
-        """Run one hash computation at a time in a thread. Raises OverloadedError."""
+        """Run a password hash function in a worker thread, one call at a time.
+
+        Raises OverloadedError if too many calls are already waiting.
+        """
         if self._waiting >= CHECKS_WAITING_MAX:
-            raise errors.OverloadedError(f"{self._waiting} passwords wait to be checked")
+            raise errors.OverloadedError(
+                f"{self._waiting} password checks are already queued; retry later"
+            )
         self._waiting += 1
         try:
             async with self._lock:
@@ -155,9 +163,10 @@ class PasswordChecks:
 
 
 class _Matched:
-    """Hashes with the password that fitted, as digests under a key that lives in memory alone.
+    """A cache of successful password checks, stored as HMACs under a key that is only in memory.
 
-    A password that is changed or taken back counts no more at once: nobody asks about its hash.
+    Each entry covers the stored hash and the password. A changed or deleted password stops working
+    immediately, because its old hash is never looked up again.
     """
 
     def __init__(self) -> None:
@@ -199,12 +208,14 @@ async def SetAlias(request: pb.SetAliasRequest, call: Call) -> pb.SetAliasRespon
     mutations.check(request)
     targets = request.targets
     if not 1 <= len(targets) <= limits.ALIAS_TARGETS_MAX:
-        raise validate.bad("targets", f"1 to {limits.ALIAS_TARGETS_MAX}")
+        raise validate.bad("targets", f"must contain 1 to {limits.ALIAS_TARGETS_MAX} targets")
     validate.unique(targets, "targets")
     for each in targets:
         validate.size(each, "targets", limits.ALIAS_TARGET_MAX_BYTES)
     if request.write_options.if_in_state:
-        raise validate.bad("write_options.if_in_state", "must be empty: an alias has no state")
+        raise validate.bad(
+            "write_options.if_in_state", "must be empty because an alias has no state token"
+        )
     action = command_pb2.SetAlias(account_id=request.account_id, targets=targets)
     done = await mutations.change(request, call, "set_alias", action)
     return pb.SetAliasResponse(served=done.served)
@@ -213,7 +224,9 @@ async def SetAlias(request: pb.SetAliasRequest, call: Call) -> pb.SetAliasRespon
 async def DeleteAlias(request: pb.DeleteAliasRequest, call: Call) -> pb.DeleteAliasResponse:
     mutations.check(request)
     if request.write_options.if_in_state:
-        raise validate.bad("write_options.if_in_state", "must be empty: an alias has no state")
+        raise validate.bad(
+            "write_options.if_in_state", "must be empty because an alias has no state token"
+        )
     action = command_pb2.SetAlias(account_id=request.account_id)
     done = await mutations.change(request, call, "set_alias", action)
     return pb.DeleteAliasResponse(served=done.served)
@@ -228,7 +241,10 @@ async def GetAlias(request: pb.GetAliasRequest, call: Call) -> pb.GetAliasRespon
 
 async def ListAliases(request: pb.ListAliasesRequest, call: Call) -> pb.ListAliasesResponse:
     if request.read_options.min_state or request.read_options.require_replica:
-        raise validate.bad("read_options", "min_state and require_replica are of one account")
+        raise validate.bad(
+            "read_options",
+            "min_state and require_replica apply only to requests for a single account",
+        )
     replica = read_levels.of_shard(request.shard, 0, call)
     bound = ("ListAliases", request.shard)
     after = tokens.open_page_token(request.page_token, bound) if request.page_token else b""
@@ -248,14 +264,17 @@ async def ListAliases(request: pb.ListAliasesRequest, call: Call) -> pb.ListAlia
 async def _read(
     request: pb.CheckPasswordRequest | pb.GetAliasRequest, call: Call
 ) -> tuple[View, common_pb2.Served]:
-    """Where the account of that name would be: it need not exist."""
+    """Return a view of the shard that the requested name maps to. No account needs to exist."""
     return await _at(call.node.replica_for_account(request.account_id), request.read_options, call)
 
 
 async def _at(
     replica: Replica, options: common_pb2.ReadOptions, call: Call
 ) -> tuple[View, common_pb2.Served]:
-    """A password or an alias that was taken back must not count: the default is LINEARIZABLE."""
+    """Return a view of a replica at the requested consistency level, LINEARIZABLE by default.
+
+    The strict default ensures that a revoked password or alias is never accepted.
+    """
     level = read_levels.ReadLevel(_ORDERED)
     if options.consistency:
         level = read_levels.level_of(options, call)

@@ -1,4 +1,4 @@
-"""MailboxService."""
+"""The handlers of MailboxService, which creates, reads, updates, deletes and lists mailboxes."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ async def DeleteMailbox(request: pb.DeleteMailboxRequest, call: Call) -> pb.Dele
 
 
 async def ListMailboxes(request: pb.ListMailboxesRequest, call: Call) -> pb.ListMailboxesResponse:
-    """In the order of creation, which is the order of their ids as numbers."""
+    """Return a page of an account's mailboxes in the order of their creation."""
     validate.account_id(request.account_id)
     bound = ("ListMailboxes", request.account_id)
     after = 0
@@ -131,7 +131,11 @@ def named(
     | message_service_pb2.ListMessagesRequest
     | message_service_pb2.ListUidsRequest,
 ) -> record_pb2.MailboxRecord:
-    """The mailbox that is named, under the UIDVALIDITY that is asked for, if any."""
+    """Return the mailbox that a request identifies by id, role or path.
+
+    Raises UID_VALIDITY_MISMATCH if the request specifies a UIDVALIDITY that the mailbox does not
+    have.
+    """
     match request.WhichOneof("mailbox"):
         case "mailbox_id":
             number = validate.mailbox_id(request.mailbox_id)
@@ -142,24 +146,30 @@ def named(
         case "mailbox_path" if isinstance(request, pb.GetMailboxRequest):
             names = request.mailbox_path.names
             if not 1 <= len(names) <= limits.MAILBOX_DEPTH_MAX:
-                raise validate.bad("mailbox_path", f"1 to {limits.MAILBOX_DEPTH_MAX} names")
+                raise validate.bad(
+                    "mailbox_path", f"must contain 1 to {limits.MAILBOX_DEPTH_MAX} names"
+                )
             record = queries.mailbox_by_path(view, request.account_id, names)
         case _:
-            raise validate.bad("mailbox_id", "mailbox_id or mailbox_role")
+            raise validate.bad("mailbox_id", "either mailbox_id or mailbox_role must be set")
     if not isinstance(request, pb.GetMailboxRequest) and request.uid_validity:
         queries.check_uid_validity(record, request.uid_validity)
     return record
 
 
 def _check_inbox(action: command_pb2.CreateMailbox | command_pb2.UpdateMailbox, call: Call) -> None:
-    """INBOX is one name in any case (RFC 9051 section 5.1): raises MailboxExistsError for another
-    mailbox of it at the top. One that has it already keeps it.
+    """Raise MailboxExistsError if the action would create a second top-level INBOX.
+
+    The name INBOX is case-insensitive (RFC 9051 section 5.1). A mailbox that already has such a
+    name may keep it.
     """
     replica = call.node.replica_for_account(action.account_id)
-    # What else is wrong, the command is refused for. A follower says who leads.
+    # Other errors, including NOT_LEADER on a follower, are reported when the command is proposed.
     with contextlib.suppress(Refused):
         if replica.leadership.leading and _is_second_inbox(action, replica.view):
-            raise errors.MailboxExistsError("the INBOX has that name, in any case")
+            raise errors.MailboxExistsError(
+                "a mailbox named INBOX already exists (this name is case-insensitive)"
+            )
 
 
 def _is_second_inbox(
@@ -182,7 +192,7 @@ def _is_second_inbox(
 def _update(request: pb.UpdateMailboxRequest) -> command_pb2.UpdateMailbox:
     paths, asked = set(request.update_mask.paths), request.mailbox
     if not paths or not paths <= set(_MASK):
-        raise validate.bad("update_mask", f"one or more of {', '.join(_MASK)}")
+        raise validate.bad("update_mask", f"must contain one or more of: {', '.join(_MASK)}")
     action = command_pb2.UpdateMailbox(
         account_id=request.account_id, mailbox=validate.mailbox_id(asked.id)
     )
@@ -210,7 +220,7 @@ def _update(request: pb.UpdateMailboxRequest) -> command_pb2.UpdateMailbox:
 
 
 def _take_over(action: command_pb2.UpdateMailbox, asked: pb.Mailbox, paths: set[str]) -> None:
-    """Copies the counters of a mailbox that takes over from one on another server."""
+    """Copy the UIDVALIDITY, UIDNEXT and HIGHESTMODSEQ of an imported mailbox into the action."""
     action.uid_validity = asked.uid_validity if "uid_validity" in paths else 0
     action.uid_next = asked.uid_next if "uid_next" in paths else 0
     if "highest_modseq" in paths:

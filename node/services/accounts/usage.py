@@ -1,9 +1,9 @@
-"""The usage of an account, exact also while deleted mailboxes are being cleared.
+"""Computes the exact quota usage of an account while its deleted mailboxes are being emptied.
 
-The account's record counts their messages until they are taken out, a thousand at a time. Readers
-on any replica get that count without the messages that only deleted mailboxes hold. These are
-counted by reading them, in parts from the highest UID down. Clearing begins at the lowest, and
-nothing else but another deletion changes them: so each part is counted once.
+The account record counts the messages of a deleted mailbox until they are removed, 1,000 at a time.
+Readers on any replica get the usage without the messages that are only in deleted mailboxes. Those
+messages are counted by reading them in ranges, from the highest UID down. Removal starts at the
+lowest UID, and only another mailbox deletion can affect the counts, so each range is counted once.
 """
 
 from __future__ import annotations
@@ -21,19 +21,20 @@ from mailraft.node.services.accounts import clearing
 from mailraft.node.services.base import Call
 from mailraft.wire import errors
 
-ACCOUNTS_MAX = 64  # whose parts are kept; past it those of the one that came first are forgotten
+# The number of accounts whose counts are cached. The oldest entry is evicted first.
+ACCOUNTS_MAX = 64
 
 
 @dataclass(slots=True)
 class _Counted:
-    """Parts of each deleted mailbox, the highest UIDs first."""
+    """The counted UID ranges of each deleted mailbox of an account, highest UIDs first."""
 
     since: tuple[int, ...]
     parts: dict[int, list[deleted_mailboxes.Part]] = field(default_factory=dict)
 
 
 class Usage:
-    """One a node."""
+    """Computes the usage of accounts, caching partial counts. Each node has one instance."""
 
     def __init__(self) -> None:
         self._counted: FIFOCache[str, _Counted] = FIFOCache(ACCOUNTS_MAX)
@@ -41,10 +42,10 @@ class Usage:
     async def account(
         self, replica: Replica, account_id: str, call: Call
     ) -> record_pb2.AccountRecord:
-        """The account's record as it is now, with what it uses.
+        """Return an account's current record, with deleted mailboxes excluded from its usage.
 
-        Raises ACCOUNT_NOT_FOUND, and DEADLINE_EXCEEDED where counting takes longer than the call
-        has: the next call goes on with it.
+        Raises ACCOUNT_NOT_FOUND, or DEADLINE_EXCEEDED if counting outlasts the call. A retry
+        continues the count.
         """
         prefix = prefix_of(account_id)
         while True:
@@ -65,13 +66,14 @@ class Usage:
                 return record
             if call.node.now_s() > call.deadline_s - clearing.CALL_S:
                 raise errors.DeadlineExceededError(
-                    "what was deleted in this account is still being counted: try again"
+                    "the usage of this account is being recalculated after a mailbox "
+                    "deletion; retry the request"
                 )
             await asyncio.sleep(0)
 
     def _counted_of(self, account_id: str, record: record_pb2.AccountRecord) -> _Counted:
-        # A mailbox that is deleted, even a small one, may have been what kept messages of the
-        # others alive: all is counted anew once one more has gone of those that ever were.
+        # Deleting any mailbox can leave more messages only in deleted mailboxes, so counting
+        # restarts whenever the total number of deleted mailboxes changes.
         gone = record.next_mailbox - record.mailbox_count
         since = record.restore_epoch, record.creation_index, gone
         known = self._counted.get(account_id)

@@ -1,1 +1,1 @@
-"""Reads of messages: lists, bodies, structure, threads and search."""
+"""RPC handlers that read messages: listings, bodies, MIME structure, threads and search."""

@@ -21,7 +21,7 @@ from mailraft.wire import bodies, errors, tokens
 
 
 class Named(NamedTuple):
-    """A stored blob that a mutation refers to."""
+    """The position, hash and parsed metadata of a stored blob that a write references."""
 
     position: record_pb2.BodyPosition
     sha256: bytes
@@ -29,23 +29,27 @@ class Named(NamedTuple):
 
 
 def packed(replica: Replica, row: queries.BodyRow, call: Call) -> bytes:
-    """As they lie on the disk here, the checksum verified. Raises BLOB_CORRUPT."""
+    """Return a body's compressed bytes from the local disk, or raise BLOB_CORRUPT."""
     try:
         stored = call.node.body(replica.group, row.index, row.ordinal)
     except CorruptionError:
-        raise corrupt(replica, row, "not to be read") from None
+        raise corrupt(replica, row, "it cannot be read from disk") from None
     if stored is None or len(stored) != row.stored_bytes:
-        raise corrupt(replica, row, "missing or cut" if stored is None else "of another length")
+        raise corrupt(
+            replica,
+            row,
+            "it is missing or truncated" if stored is None else "it has the wrong length",
+        )
     return stored
 
 
 def bodies_of(row: queries.BodyRow) -> tuple[queries.BodyRow, ...]:
-    """Where the bytes of a blob lie: in one body, or in several, in order."""
+    """Return the stored bodies that make up a blob, in order. A small blob is a single body."""
     return row.parts or (row,)
 
 
 async def opened(replica: Replica, row: queries.BodyRow, call: Call) -> bytes:
-    """The bytes of one body, verified. Raises BLOB_CORRUPT."""
+    """Read, decompress and verify one stored body. Raises BLOB_CORRUPT."""
     stored = packed(replica, row, call)
     if row.size_bytes <= INLINE_MAX_BYTES:
         return raw(replica, row, stored)
@@ -55,7 +59,7 @@ async def opened(replica: Replica, row: queries.BodyRow, call: Call) -> bytes:
 async def read(
     replica: Replica, row: queries.BodyRow, offset_bytes: int, end_bytes: int, call: Call
 ) -> AsyncIterator[bytes]:
-    """The bytes from an offset to an end, at most a body at a time, each verified first."""
+    """Yield a byte range of a blob, one stored body at a time, verifying each body first."""
     begin = 0
     for body in bodies_of(row):
         if begin >= end_bytes:
@@ -68,22 +72,23 @@ async def read(
 
 
 def raw(replica: Replica, row: queries.BodyRow, stored: bytes) -> bytes:
-    """The bytes of a body that were appended, hash for hash; of a part, by its checksum. Raises
-    BLOB_CORRUPT.
+    """Decompress a stored body and verify it, or raise BLOB_CORRUPT.
+
+    A complete message is verified by its SHA-256 hash, and a part of a blob by its checksum.
     """
     try:
         unpacked = bodies.unpack(stored, row.size_bytes)
     except bodies.BodyCorruptError as error:
         raise corrupt(replica, row, str(error)) from None
     if row.sha256 and hashlib.sha256(unpacked).digest() != row.sha256:
-        raise corrupt(replica, row, "of another hash")
+        raise corrupt(replica, row, "its SHA-256 hash does not match")
     return unpacked
 
 
 def corrupt(replica: Replica, row: queries.BodyRow, what: str) -> errors.BlobCorruptError:
     blob_id = tokens.blob_id(row.index, row.ordinal)
     return errors.BlobCorruptError(
-        f"blob {blob_id} is damaged here: {what}",
+        f"blob {blob_id} is corrupt on this replica: {what}",
         detail=error_pb2.BlobCorrupt(blob_id=blob_id, replica_ids=[replica.replica]),
     )
 
@@ -97,10 +102,11 @@ async def named(
     budget: Budget,
     call: Call,
 ) -> Named:
-    """The blob that a mutation refers to, if the account may read it. Apply checks that again.
+    """Look up and parse the stored blob that a write references, if the account has access.
 
-    A retry may come when the blob is gone: it is named as it was, and apply answers as it did.
-    Raises BLOB_NOT_FOUND, BLOB_CORRUPT, OVERLOADED: the budget is spent.
+    The state machine checks the access again. A retry can arrive after the blob was deleted; the
+    blob is then described as in the first attempt, so that the state machine returns its stored
+    reply. Raises BLOB_NOT_FOUND, BLOB_CORRUPT, or OVERLOADED if the call's budget is exhausted.
     """
     at = record_pb2.BodyPosition(index=position[0], ordinal=position[1])
     try:
@@ -110,7 +116,7 @@ async def named(
         if sha256 is None:
             raise
         return Named(at, sha256, b"")
-    first = bodies_of(row)[0]  # the header is in there
+    first = bodies_of(row)[0]  # The first body contains the message header.
     budget.take(first.size_bytes)
     head = await opened(replica, first, call)
     return Named(at, row.sha256, derived_of(given, head)[0])
@@ -119,7 +125,7 @@ async def named(
 def _sha256_of_first_try(
     view: View, account_id: str, request_id: bytes, position: record_pb2.BodyPosition
 ) -> bytes | None:
-    """Of the blob, if this request was done with it before."""
+    """Return the blob's hash if an earlier attempt of this request stored it, or else None."""
     known = incarnations.remembered(view, request_id, account_id)
     if known is None:
         return None
@@ -130,8 +136,10 @@ def _sha256_of_first_try(
 async def _readable(
     replica: Replica, account_id: str, position: tuple[int, int], call: Call
 ) -> queries.BodyRow:
-    """What is not found is looked for once more with a quorum: a new leader may know less than was
-    acknowledged until it has applied all of its log.
+    """Return the location of a blob that the account has access to.
+
+    A missing blob is looked up again with a linearizable read, because a new leader may not have
+    applied all acknowledged writes yet.
     """
     try:
         return queries.body(replica.view, account_id, *position)

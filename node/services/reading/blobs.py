@@ -1,4 +1,4 @@
-"""BlobService: the appended bytes, hash for hash, whole or a range of them."""
+"""The GetBlob and DownloadBlob RPCs, which return the exact stored bytes of a message."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ PIECE_MAX_BYTES = 1024 * 1024
 async def GetBlob(request: pb.GetBlobRequest, call: Call) -> pb.GetBlobResponse:
     at, row = await _find(request, call)
     begin = request.offset_bytes
-    response = pb.GetBlobResponse()  # filled so in half the time that its constructor takes
+    # Assigning fields is faster than passing them to the constructor.
+    response = pb.GetBlobResponse()
     response.served.CopyFrom(at.served)
     response.state, response.blob_id = at.state, tokens.blob_id(row.index, row.ordinal)
     response.size_bytes, response.offset_bytes, response.sha256 = row.size_bytes, begin, row.sha256
@@ -27,7 +28,7 @@ async def GetBlob(request: pb.GetBlobRequest, call: Call) -> pb.GetBlobResponse:
     if request.accept_zstd and not begin and length >= row.size_bytes and not row.parts:
         stored = blob_source.packed(at.replica, row, call)
         try:
-            # Its checksum is verified, its hash is not.
+            # This verifies the checksum of the compressed data, but not the hash of the message.
             found = bodies.zstd_payload(stored, request.accept_dictionary)
         except bodies.BodyCorruptError as error:
             raise blob_source.corrupt(at.replica, row, str(error)) from None
@@ -44,7 +45,10 @@ async def GetBlob(request: pb.GetBlobRequest, call: Call) -> pb.GetBlobResponse:
 async def DownloadBlob(
     request: pb.DownloadBlobRequest, call: Call
 ) -> AsyncIterator[pb.DownloadBlobResponse]:
-    """Every byte is verified before it is sent; of one body, before the first is."""
+    """Stream a blob, or a byte range of it, as a header followed by chunks.
+
+    Each stored body is verified completely before any of its bytes are sent.
+    """
     at, row = await _find(request, call)
     first, end = request.offset_bytes, row.size_bytes
     if request.length_bytes:
@@ -83,4 +87,4 @@ async def _find(
             number = validate.message_id(request.message_id)
             return at, queries.body_of_message(at.view, account_id, number, at.account)
         case _:
-            raise validate.bad("blob_id", "blob_id or message_id")
+            raise validate.bad("blob_id", "either blob_id or message_id must be set")

@@ -1,7 +1,8 @@
-"""Reads of messages: one, many, pages of a mailbox, its UIDs.
+"""The RPCs that get messages by id or UID, and list the messages or UIDs of a mailbox.
 
-A page is read in one go, at one state of the account, and ends early where the reply would be too
-large. Page tokens say where the last page ended, so mail may arrive and go in between.
+A page reflects a single state of the account, and ends early if the response would be too large. A
+page token records where the previous page ended, so it stays valid while messages are added and
+removed.
 """
 
 from __future__ import annotations
@@ -29,9 +30,10 @@ from mailraft.wire.server.ready import Ready
 
 UID_PAIRS_MAX = 100_000
 _UID = struct.Struct(">I")
-_CURSOR = struct.Struct(">IIq")  # UIDVALIDITY, last UID, last received time
+_CURSOR = struct.Struct(">IIq")  # The UIDVALIDITY, the last UID and the last received time.
 
-_Shown = tuple[int, message_pb2.Message | None]  # at its place among the ids, or its UID
+# A message with its index among the requested ids, or with its UID.
+_Shown = tuple[int, message_pb2.Message | None]
 
 _ORDERS = {
     message_pb2.MESSAGE_ORDER_UNSPECIFIED: queries.Order.UID_ASCENDING,
@@ -63,15 +65,15 @@ async def BatchGetMessages(
     shown = validate.view(request.view, with_bytes=True)
     selector = request.messages.WhichOneof("selector")
     if selector is None:
-        raise validate.bad("messages", "ids or uid_set")
-    # One request goes on with one selector: its bytes are what a token is bound to.
+        raise validate.bad("messages", "either ids or uid_set must be set")
+    # A page token is valid only with the same selector, so it is bound to the selector's bytes.
     bound = (request.account_id, request.messages.SerializeToString(deterministic=True).hex())
     start = _opened(request.page_token, ("BatchGetMessages", *bound), _UID)
     ids = request.messages.ids.ids
     ranges: list[tuple[int, int]] = []
     if selector == "ids":
         if not 1 <= len(ids) <= limits.PAGE_SIZE_MAX:
-            raise validate.bad("messages.ids", f"1 to {limits.PAGE_SIZE_MAX}")
+            raise validate.bad("messages.ids", f"must contain 1 to {limits.PAGE_SIZE_MAX} ids")
         validate.unique(ids, "messages.ids")
     else:
         ranges = validate.uid_set(request.messages.uid_set, "messages.uid_set")
@@ -113,8 +115,12 @@ async def BatchGetMessages(
 
 
 async def _with_headers(rows: Iterable[_Shown], headers: Headers) -> tuple[list[_Shown], int]:
-    """As many as a page may read, and the place of the next; 0: these are all."""
-    listed = list(rows)  # the view is good until the first await
+    """Add the header to as many messages as one page may read.
+
+    Returns those messages and the index or UID of the next message, which is 0 if all were
+    processed.
+    """
+    listed = list(rows)  # The view is valid only until the first await.
     for done, (place, message) in enumerate(listed):
         if headers.spent:
             return listed[:done], place
@@ -124,17 +130,17 @@ async def _with_headers(rows: Iterable[_Shown], headers: Headers) -> tuple[list[
 
 
 class Lists:
-    """ListMessages, with what it keeps of earlier answers, and ListUids."""
+    """The handlers of ListMessages and ListUids, with a cache of serialized messages."""
 
     def __init__(self, steps: Steps) -> None:
         self._steps, self._summaries = steps, Summaries()
 
     async def ListMessages(self, request: pb.ListMessagesRequest, call: Call) -> Ready:
-        """A ListMessagesResponse."""
+        """Return a page of a mailbox's messages as a serialized ListMessagesResponse."""
         validate.account_id(request.account_id)
         shown = validate.view(request.view)
         if request.order not in _ORDERS:
-            raise validate.bad("order", f"{request.order} is no order")
+            raise validate.bad("order", f"{request.order} is not a valid message order")
         order = _ORDERS[request.order]
         _check_start(request, order)
         filtered = request.HasField("filter")
@@ -180,7 +186,10 @@ class Lists:
     async def _fitting(
         self, page: queries.MessagePage, show: convert.Messages, view: SteadyView, call: Call
     ) -> list[bytes]:
-        """Its first messages, serialized: as many as a reply takes. A long page gives way."""
+        """Serialize as many messages of a page as fit in one response.
+
+        A long page yields to the event loop between chunks.
+        """
         fitting: list[bytes] = []
         left_bytes = ReplyRoom().left_bytes
         for start in range(0, len(page.stored), limits.PAGE_SIZE_DEFAULT):
@@ -197,7 +206,10 @@ class Lists:
         return fitting
 
     async def ListUids(self, request: pb.ListUidsRequest, call: Call) -> pb.ListUidsResponse:
-        """A page walks at most queries.UIDS_MAX rows, so that no call holds up the others."""
+        """Return a page of the UIDs of a mailbox as ranges.
+
+        A page scans at most queries.UIDS_MAX rows, so that it does not delay other calls.
+        """
         validate.account_id(request.account_id)
         at = await read_levels.read(request.account_id, request.read_options, call)
         record = mailboxes.named(at.view, request)
@@ -246,7 +258,10 @@ def _filtered(
     count: int,
     over: Callable[[], bool],
 ) -> Generator[None, None, queries.MessagePage]:
-    """The page behind the cursor: it may be short or empty and not the last."""
+    """Return the messages after `cursor` that match the request's filter.
+
+    The page can be short or even empty although more pages follow.
+    """
     account_id = request.account_id
     threads = Threads(view, account_id, over)
     test = compiled(view, account_id, record.mailbox, request.filter, threads, own_record=True)
@@ -274,7 +289,7 @@ def _cut_at(
     record: record_pb2.MailboxRecord,
     order: queries.Order,
 ) -> queries.PageCursor:
-    """Behind the message at a place of a page, of which no more fits the reply."""
+    """Return the cursor after the message at `index`, for a page that had to be cut there."""
     received_ms = record_pb2.MessageRecord.FromString(page.stored[place]).internal_time_ms
     return queries.PageCursor(
         record.mailbox, record.uid_validity, order, page.uids[place], received_ms
@@ -286,10 +301,11 @@ def _check_start(request: pb.ListMessagesRequest, order: queries.Order) -> None:
     if start is None:
         return
     if request.page_token:
-        raise validate.bad(start, "must be absent with a page_token")
+        raise validate.bad(start, "cannot be combined with page_token")
     if (start == "start_uid") != (order in _BY_UID):
         raise validate.bad(
-            start, "start_uid goes with orders by UID, start_time_ms with the others"
+            start,
+            "use start_uid with an order by UID, and start_time_ms with an order by received time",
         )
     if start == "start_time_ms":
         validate.internal_time(request.start_time_ms, start)
@@ -301,7 +317,7 @@ def _cursor(
     order: queries.Order,
     bound: tuple[str | int, ...],
 ) -> queries.PageCursor | None:
-    """Behind which row the page begins: from the token, or just before the asked start."""
+    """Return the cursor after which a page starts, from the page token or the requested start."""
     opened = _opened(request.page_token, bound, _CURSOR)
     if opened:
         uid_validity, last_uid, received_ms = opened

@@ -1,8 +1,9 @@
-"""SearchMessages. The work of each page is bounded (mailstore/queries/search.py), and done in short
-steps (services/steps.py).
+"""The SearchMessages RPC.
 
-Where only the text of a message decides, it is read afterwards, one message after the other, up to
-a number of messages, of bytes and a time. The next page goes on behind the last.
+The work of each page is bounded (see mailstore/queries/search.py) and runs in short time slices
+(see services/time_slicing.py). If a match depends on the text of a message, the message is read
+afterwards, one at a time, up to limits on messages, bytes and time. The next page continues after
+the last message examined.
 """
 
 from __future__ import annotations
@@ -27,16 +28,17 @@ from mailraft.v1 import message_pb2
 from mailraft.v1 import search_pb2 as pb
 from mailraft.wire import errors, feature_levels, tokens
 
-# Messages that one page reads, and their bytes: about 200 ms of a thread.
+# The maximum number and total size of the messages whose text one page reads.
 TEXTS_MAX = 100
 TEXTS_MAX_BYTES = 4 * 1024 * 1024
-# Of a call's time, what is left for the reply.
+# This much of a call's deadline is reserved for sending the response.
 REPLY_S = 0.5
-# A header of up to so much takes less time than the way to a thread.
+# Searching a header of up to this size is faster than dispatching it to a worker thread.
 HEADER_INLINE_MAX_BYTES = 4 * 1024
-# A reply of UIDs alone goes on for so long, and over so many messages.
+# A `uids_only` search continues for at most this long and over at most this many messages.
 UIDS_S, UIDS_MAX = 0.5, 100_000
-# Of UIDs that are sought one by one: a search cannot pause among those that are empty.
+# The maximum number of UID ranges that are scanned separately, because a search cannot yield
+# between empty ranges.
 RANGES_MAX = 500
 
 _Show = Callable[[record_pb2.MessageRecord], message_pb2.Message]
@@ -57,9 +59,12 @@ class Searches:
     async def _uids(
         self, request: pb.SearchMessagesRequest, call: Call
     ) -> pb.SearchMessagesResponse:
-        """Page after page in one reply. Others get their turn between two."""
+        """Run a `uids_only` search, combining several pages into one response.
+
+        Other calls can run between the pages.
+        """
         if not request.mailbox_id or _sort(request.sort) != [(search.Property.UID, False)]:
-            raise validate.bad("uids_only", "needs mailbox_id, and the rising UID as sort")
+            raise validate.bad("uids_only", "requires mailbox_id and a sort by ascending UID")
         asked, began_s = copy(request), call.node.now_s()
         until_s = began_s + min(UIDS_S, (call.deadline_s - began_s) / 4)
         ranges: list[int] = []
@@ -121,7 +126,8 @@ class Searches:
             )
             show = convert.Messages(view, request.account_id, shown).show
             if found.unsure or found.rivals:
-                view.pin()  # what is shown afterwards is of the same state
+                # Messages that are converted after the next await must be from the same state.
+                view.pin()
                 found = await _by_text(_Texts(at, query, asked, call), found, page_size, call)
             if request.uids_only:
                 following = _show_uids(found, response.uid_ranges)
@@ -133,8 +139,10 @@ class Searches:
 
 
 async def _by_text(texts: _Texts, found: search.Found, page_size: int, call: Call) -> search.Found:
-    """What matches of what was found, as far as this page gets. Raises BLOB_CORRUPT, and
-    FILTER_UNSUPPORTED where too much is to be read to know whether one match shows.
+    """Complete a page of search results by reading the messages whose match depends on text.
+
+    The page ends early if the read budget or the deadline is reached. Raises BLOB_CORRUPT, or
+    FILTER_UNSUPPORTED if collapsing a single thread would require reading too much.
     """
     messages: list[record_pb2.MessageRecord] = []
     positions: list[bytes] = []
@@ -151,12 +159,16 @@ async def _by_text(texts: _Texts, found: search.Found, page_size: int, call: Cal
         matches = record.message not in found.unsure or await texts.matches(record)
         if matches and (rivals := found.rivals.get(record.message)):
             if not last:
-                texts.renew()  # or a long message would leave nothing for them
+                # Otherwise a large message would leave no budget for the earlier messages of its
+                # thread.
+                texts.renew()
             hidden = await texts.any_matches(rivals)
             if hidden is None and last:
                 return until_last()
             if hidden is None:
-                raise errors.FilterUnsupportedError("collapse_threads: too long texts before")
+                raise errors.FilterUnsupportedError(
+                    "collapse_threads: the earlier messages of a thread are too large to search"
+                )
             matches = not hidden
         if matches:
             messages.append(record)
@@ -174,7 +186,7 @@ def compiled(
     *,
     own_record: bool = False,
 ) -> filters.Test:
-    """The conditions as one function; without any, everything matches."""
+    """Compile a search filter into a predicate. If there is no filter, every message matches."""
     if asked is None:
         return lambda _: True
 
@@ -187,18 +199,18 @@ def compiled(
 
 def _sort(asked: Sequence[pb.SortKey]) -> list[search.SortKey]:
     if len(asked) > search.SORT_KEYS_MAX:
-        raise validate.bad("sort", f"at most {search.SORT_KEYS_MAX}")
+        raise validate.bad("sort", f"must contain at most {search.SORT_KEYS_MAX} sort keys")
     found: list[search.SortKey] = []
     for each in asked:
         wanted = each.property or pb.SORT_PROPERTY_RECEIVED_TIME
         if wanted not in pb.SortProperty.values():
-            raise validate.bad("sort", f"{wanted} is no property")
+            raise validate.bad("sort", f"{wanted} is not a valid sort property")
         found.append((search.Property(wanted), each.descending))
     return found or [_NEWEST_FIRST]
 
 
 def _mailbox_of(view: View, account_id: str, asked: pb.MessageFilter | None) -> int:
-    """The mailbox that every match is in, where the filter says so in plain sight; else 0."""
+    """Return the mailbox to which a top-level condition restricts the search, or 0 if none does."""
     if asked is None:
         return 0
     kind = asked.WhichOneof("condition")
@@ -211,7 +223,7 @@ def _mailbox_of(view: View, account_id: str, asked: pb.MessageFilter | None) -> 
 
 
 def _uids_of(request: pb.SearchMessagesRequest) -> list[tuple[int, int]]:
-    """The ranges that every match is in, where the filter says so in plain sight."""
+    """Return the UID ranges to which a top-level condition restricts the search, if any."""
     for each in (request.filter, *request.filter.all_of.filters):
         numbers = each.uid_set.ranges
         if numbers and each.uid_set.mailbox_id == request.mailbox_id:
@@ -227,7 +239,7 @@ def _looks_into_bodies(asked: pb.MessageFilter) -> bool:
 
 
 def _show_uids(found: search.Found, into: MutableSequence[int]) -> bytes:
-    """As _show."""
+    """Add the UIDs of a page of results to a range list, and return the next page's position."""
     uids = [search_walks.uid_and_time(each)[0] for each in found.positions]
     into.extend(uid_sets.to_range_list(uids))
     return found.following
@@ -238,7 +250,10 @@ def _show(
     show: _Show,
     into: MutableSequence[message_pb2.Message],
 ) -> bytes:
-    """Fills a reply up to its limit; where the next page goes on, empty: nowhere."""
+    """Add the messages of a page to a response, up to the response size limit.
+
+    Returns the position at which the next page starts, or empty bytes after the last page.
+    """
     room, last = ReplyRoom(), b""
     for record, position in zip(found.messages, found.positions, strict=True):
         message = show(record)
@@ -250,7 +265,7 @@ def _show(
 
 
 class _Texts:
-    """Messages that only their text decides, read for one search page."""
+    """Reads message text for one search page, within a budget, to decide whether messages match."""
 
     def __init__(
         self,
@@ -261,11 +276,11 @@ class _Texts:
     ) -> None:
         self._in_body = asked is not None and _looks_into_bodies(asked)
         self._call, self._replica, self._query = call, at.replica, query
-        self._matches: dict[int, bool] = {}  # what is known, by message
+        self._matches: dict[int, bool] = {}  # Cached results by message number.
         self.renew()
 
     def renew(self) -> None:
-        """Begins to count anew."""
+        """Reset the budget of messages and bytes that may be read."""
         self._left, self._left_bytes = TEXTS_MAX, TEXTS_MAX_BYTES
 
     @property
@@ -273,14 +288,14 @@ class _Texts:
         return self._left <= 0 or self._left_bytes <= 0
 
     async def matches(self, record: record_pb2.MessageRecord) -> bool:
-        """Reads its text if need be, once. Raises BLOB_CORRUPT."""
+        """Return whether a message matches, reading its text at most once. Raises BLOB_CORRUPT."""
         number = record.message
         if number not in self._matches:
             self._matches[number] = await self._tested(record)
         return self._matches[number]
 
     async def any_matches(self, records: Iterable[record_pb2.MessageRecord]) -> bool | None:
-        """None: it is not known yet where the budget ends."""
+        """Return whether any of the messages matches, or None if the read budget runs out first."""
         for record in records:
             if self.spent and record.message not in self._matches:
                 return None
@@ -297,14 +312,15 @@ class _Texts:
                 self._replica.view, self._query.account_id, record.message
             )
         except Refused:
-            return False  # expunged since it was found
+            return False  # The message was expunged after the index scan.
         self._left -= 1
         self._left_bytes -= min(row.size_bytes, message_text.MESSAGE_MAX_BYTES)
         raw = await self._beginning(row)
         if not self._in_body:
             raw = headers.block_of(raw) or raw
 
-        def read() -> bool:  # in a thread: hundreds of conditions look through all of the text
+        # This can be slow, because hundreds of conditions may each scan the entire text.
+        def read() -> bool:
             return test(filters.Candidate(record, message_text.text_of(raw))) is not False
 
         if self._in_body or len(raw) > HEADER_INLINE_MAX_BYTES:
@@ -313,7 +329,7 @@ class _Texts:
         return read()
 
     async def _beginning(self, row: queries.BodyRow) -> bytes:
-        """Of a message stored in parts too, as far as it is looked at."""
+        """Return the first bytes of a message, up to the size limit of text search."""
         end = message_text.MESSAGE_MAX_BYTES
         return b"".join(
             [each async for each in blob_source.read(self._replica, row, 0, end, self._call)]

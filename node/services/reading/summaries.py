@@ -1,8 +1,8 @@
-"""A cache of messages as ListMessages answers them, serialized.
+"""A cache of serialized messages for ListMessages responses.
 
-What is shown of a message follows from its stored record and the UIDVALIDITY of its mailboxes, and
-from nothing else. Both are compared, so what is kept is never out of date: a change of the message
-stores another record.
+The serialized form depends only on the message's stored record and on the UIDVALIDITY of its
+mailboxes. The record is the cache key and the UIDVALIDITY values are checked on each hit, so the
+cache never returns stale data.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from mailraft.v1 import message_service_pb2
 from mailraft.wire.server.ready import tag
 from mailraft.wire.varints import varint
 
-# Of all that a node keeps; past it what came first goes. A larger one is made each time.
+# The size limits of a node's cache and of one entry. The oldest entries are evicted first, and
+# larger messages are not cached.
 KEPT_BYTES_MAX = 32 * 1024 * 1024
 ONE_BYTES_MAX = 4 * 1024
-_OVERHEAD_BYTES = 256  # of an entry, about
+_OVERHEAD_BYTES = 256  # The approximate memory overhead of an entry.
 
 
 _TAG = tag(message_service_pb2.ListMessagesResponse.DESCRIPTOR.fields_by_name["messages"])
@@ -29,12 +30,13 @@ _TAG = tag(message_service_pb2.ListMessagesResponse.DESCRIPTOR.fields_by_name["m
 @dataclass(slots=True)
 class _Summary:
     in_reply: bytes
-    places: tuple[tuple[int, int], ...]  # mailboxes, and the UIDVALIDITY of each
-    size_bytes: int  # of memory, about
+    # The number and the UIDVALIDITY of each mailbox of the message.
+    places: tuple[tuple[int, int], ...]
+    size_bytes: int  # The approximate memory use of this entry.
 
 
 class Summaries:
-    """Of one node, all its shards: equal records look the same to all their readers."""
+    """A node-wide cache of serialized messages, keyed by message view and stored record."""
 
     def __init__(self) -> None:
         # Every listed message is looked up here, and cachetools does its lookups in Python code.
@@ -42,8 +44,9 @@ class Summaries:
         self._bytes = 0
 
     def of(self, records: Sequence[bytes], show: convert.Messages, bytes_max: int) -> list[bytes]:
-        """The messages of stored records, as they lie in the reply of a list of messages: as many
-        as fit, and at least one.
+        """Return stored message records serialized as fields of a ListMessagesResponse.
+
+        The result contains as many messages as fit in `bytes_max`, but at least one.
         """
         messages: list[bytes] = []
         kept, shown, agreed = self._kept.get, show.shown, None

@@ -1,4 +1,4 @@
-"""BatchGetThreads (Thread/get, RFC 8621 section 3.1)."""
+"""The BatchGetThreads RPC (Thread/get in RFC 8621 section 3.1)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mailraft.v1 import message_service_pb2 as pb
 from mailraft.wire import errors, tokens
 
 THREADS_MAX = 100
-# Messages of all threads of a call, each read: about 100 ms of a node's time, in steps.
+# The maximum total number of messages in the threads of one call, each of which must be read.
 MESSAGES_MAX = 10_000
 
 
@@ -25,10 +25,13 @@ class Threads:
     async def BatchGetThreads(
         self, request: pb.BatchGetThreadsRequest, call: Call
     ) -> pb.BatchGetThreadsResponse:
-        """Raises LIMIT_REACHED for threads that are too long together: ask for fewer."""
+        """Return the message ids of each requested thread.
+
+        Raises LIMIT_REACHED if the threads contain too many messages in total.
+        """
         validate.account_id(request.account_id)
         if not 1 <= len(request.thread_ids) <= THREADS_MAX:
-            raise validate.bad("thread_ids", f"1 to {THREADS_MAX}")
+            raise validate.bad("thread_ids", f"must contain 1 to {THREADS_MAX} ids")
         at = await read_levels.read(request.account_id, request.read_options, call)
         response = pb.BatchGetThreadsResponse(state=at.state, served=at.served)
         with closing(SteadyView(at.replica.view)) as view:
@@ -53,7 +56,8 @@ class Threads:
             left -= len(found)
             if left < 0:
                 raise errors.LimitReachedError(
-                    f"at most {MESSAGES_MAX} messages in the threads of one call",
+                    f"the requested threads contain more than {MESSAGES_MAX} messages; "
+                    "request fewer threads",
                     metadata={"limit": "messages_in_threads_per_call", "max": str(MESSAGES_MAX)},
                 )
             response.threads.add(

@@ -1,1 +1,1 @@
-"""What changed since a state, once or as a stream."""
+"""RPC handlers that report changes since a given state, on request or as a stream."""

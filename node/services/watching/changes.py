@@ -1,4 +1,4 @@
-"""ListChanges and ListMailboxChanges: changes since a state that a client has."""
+"""The ListChanges and ListMailboxChanges RPCs, which list changes since a client's state."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ _KINDS = {shown: kind for kind, shown in TYPES.items()}
 
 
 async def ListChanges(request: pb.ListChangesRequest, call: Call) -> pb.ListChangesResponse:
-    """The page ends within a command that changed more than it holds; so does new_state."""
+    """Return a page of the objects that changed in an account since `since_state`.
+
+    If one command changed more objects than fit in a page, `new_state` points into that command.
+    """
     validate.account_id(request.account_id)
     since = validate.state(request.since_state, "since_state")
     kinds = kinds_of(request.types, "types")
@@ -61,7 +64,7 @@ async def ListChanges(request: pb.ListChangesRequest, call: Call) -> pb.ListChan
 async def ListMailboxChanges(
     request: pb.ListMailboxChangesRequest, call: Call
 ) -> pb.ListMailboxChangesResponse:
-    """RFC 7162 section 3.2.5."""
+    """Return a page of a mailbox's changes since a MODSEQ (QRESYNC, RFC 7162 section 3.2.5)."""
     validate.account_id(request.account_id)
     if not request.uid_validity:
         raise validate.bad("uid_validity", "must not be 0")
@@ -101,21 +104,24 @@ def place_of(since: tokens.State) -> changes.Place:
 
 
 def token_at(since: tokens.State, place: changes.Place) -> str:
-    """The token of a place in the same incarnation."""
+    """Return the state token for a change position in the account incarnation of `since`."""
     return tokens.encode_state(tokens.State(*since.incarnation, *place))
 
 
 def at_least(options: common_pb2.ReadOptions, since: tokens.State) -> common_pb2.ReadOptions:
-    """The options, with `since` as a min_state unless they ask for more: so a replica that has not
-    seen it waits or is left, and one of another life of the account says so.
+    """Return a copy of the read options whose `min_state` is at least the state `since`.
+
+    A replica that has not reached that state then waits or reports that it lags, and a replica with
+    a different incarnation of the account raises STATE_TOO_OLD.
     """
     wanted = tokens.State(*since.incarnation, place_of(since).reached_modseq)
     if options.min_state:
         seen = validate.state(options.min_state, "read_options.min_state")
-        if seen.incarnation > since.incarnation:  # the caller has seen a later life already
+        if seen.incarnation > since.incarnation:  # The client has already seen a later incarnation.
             raise read_levels.too_old()
         wanted = max(wanted, seen)
-    if wanted.ended:  # a later life would do for a read, but has none of the changes
+    # A later incarnation would satisfy a read, but has none of the requested changes.
+    if wanted.ended:
         wanted = wanted._replace(modseq=wanted.modseq - 1)
     raised = common_pb2.ReadOptions()
     raised.CopyFrom(options)
@@ -124,12 +130,12 @@ def at_least(options: common_pb2.ReadOptions, since: tokens.State) -> common_pb2
 
 
 def kinds_of(types: Iterable[Type], field: str) -> frozenset[changes.Kind] | None:
-    """The kinds of object that are asked for; None: all."""
+    """Convert the requested object types to object kinds. Returns None, meaning all, if empty."""
     asked = set(types)
     if not asked:
         return None
     if not asked <= set(common_pb2.ObjectType.values()) - {common_pb2.OBJECT_TYPE_UNSPECIFIED}:
-        raise validate.bad(field, "types of objects")
+        raise validate.bad(field, "must contain only valid object types")
     return frozenset(_KINDS[each] for each in asked)
 
 

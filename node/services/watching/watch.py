@@ -1,9 +1,9 @@
-"""Watch: one stream reports changes of many accounts, at whatever replica is here.
+"""The Watch RPC, in which one stream reports the changes of many accounts from local replicas.
 
-Nothing is queued but which accounts have changed: an event is made when its stream can take it,
-from what was reported last and what is there now. So a slow reader gets fewer events and misses
-none, and a stream costs no more memory than its subscriptions. One that takes nothing at all for
-base.SLOW_READER_S ends with OVERLOADED.
+Only the ids of changed accounts are queued. An event is built when the stream can send it, from the
+last reported state and the current state. A slow reader therefore gets fewer, coalesced events but
+misses no change, and a stream's memory use is proportional to its subscriptions. A stream whose
+client reads nothing for base.SLOW_READER_S ends with OVERLOADED.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from mailraft.wire import errors, tokens
 from mailraft.wire.server import access
 
 ACCOUNTS_PER_STREAM_MAX = 10_000
-# Subscriptions that were answered and not read: past it, requests wait.
+# When this many responses to subscription requests are unsent, no further requests are read.
 ANSWERS_WAITING_MAX = 1_000
-# Subscriptions of a stream that wait for their replicas at a time.
+# The maximum number of subscription requests that one stream processes concurrently.
 SUBSCRIBING_MAX = 100
 HEARTBEAT_S = 15.0
-# How often a stream sees to it that its replicas still are what they were.
+# The interval at which a stream checks whether its replicas stopped or installed a snapshot.
 CHECK_S = 1.0
 SUBSCRIBE_DEADLINE_S = 5.0
 
@@ -47,11 +47,11 @@ SUBSCRIBE_DEADLINE_S = 5.0
 @dataclass(slots=True)
 class _Subscription:
     replica: Replica
-    key: bytes  # of the account's record
-    since: tokens.State  # for its incarnation
-    place: changes.Place  # up to where changes were sent
+    key: bytes  # The storage key of the account's record.
+    since: tokens.State  # This identifies the incarnation that is being watched.
+    place: changes.Place  # Changes up to this position have been sent.
     kinds: frozenset[changes.Kind] | None
-    view: object  # the one that was read last: another one begins with a snapshot
+    view: object  # The replica's view at the last read. Installing a snapshot replaces the view.
 
 
 class Watch:
@@ -62,7 +62,10 @@ class Watch:
     async def Watch(
         self, requests: AsyncIterator[pb.WatchRequest], _: Call
     ) -> AsyncGenerator[pb.WatchResponse, None]:
-        """Until the caller ends its side, or this node stops (SHUTTING_DOWN)."""
+        """Stream changes of the subscribed accounts until the client closes its side.
+
+        Raises SHUTTING_DOWN when this node stops.
+        """
         stream = _Stream(self._node, self._hub)
         reading = asyncio.ensure_future(stream.read(requests))
         stop = asyncio.ensure_future(self._stopping.wait())
@@ -74,7 +77,7 @@ class Watch:
             while not stop.done():
                 response = stream.next()
                 if response is None and reading.done():
-                    reading.result()  # raises what reading raised
+                    reading.result()  # This propagates an exception from reading the requests.
                     return
                 if response is None and self._node.now_s() - said_s >= HEARTBEAT_S:
                     heartbeat = pb.WatchHeartbeat(time_ms=self._node.wall_ms())
@@ -84,7 +87,7 @@ class Watch:
                     continue
                 yield response
                 said_s = self._node.now_s()
-            raise errors.ShuttingDownError("this node stops")
+            raise errors.ShuttingDownError("this node is shutting down")
         finally:
             for end in ends:
                 end.cancel()
@@ -92,10 +95,14 @@ class Watch:
 
 
 class _Hub:
-    """Which streams watch an account. Listens to the replicas of watched accounts only."""
+    """Notifies watch streams when the accounts that they subscribe to change.
+
+    It listens only to the replicas that have watched accounts.
+    """
 
     def __init__(self) -> None:
-        self._streams: dict[bytes, dict[_Stream, str]] = {}  # by the key of the account's record
+        # Keyed by the storage key of the account's record.
+        self._streams: dict[bytes, dict[_Stream, str]] = {}
         self._listening: dict[Replica, tuple[Callable[[], None], int]] = {}
 
     def add(self, stream: _Stream, account_id: str, subscription: _Subscription) -> None:
@@ -132,14 +139,15 @@ class _Hub:
 
 
 class _Stream:
-    """One caller's subscriptions, and what is to be sent next."""
+    """The subscriptions and the pending responses of one Watch stream."""
 
     def __init__(self, node: Node, hub: _Hub) -> None:
         self._node, self._hub = node, hub
         self._subscriptions: dict[str, _Subscription] = {}
         self._answers: deque[pb.WatchResponse] = deque()
-        self._touched: dict[str, None] = {}  # in the order of their first change
-        self._doing: dict[str, asyncio.Task[None]] = {}  # what was asked last, by account
+        self._touched: dict[str, None] = {}  # Changed accounts, in the order of their first change.
+        # The task that processes the latest request for each account.
+        self._doing: dict[str, asyncio.Task[None]] = {}
         self._due, self._room = asyncio.Event(), asyncio.Event()
         self._checked_s = node.now_s()
 
@@ -151,7 +159,7 @@ class _Stream:
         self._due.set()
 
     async def wait(self, timeout_s: float) -> None:
-        """Until there may be something to send, at most timeout_s."""
+        """Wait until the stream may have a response to send, or until the timeout expires."""
         self._due.clear()
         try:
             async with asyncio.timeout(timeout_s):
@@ -166,11 +174,14 @@ class _Stream:
             self._hub.remove(self, subscription)
         self._subscriptions.clear()
 
-    # ---- what the caller asks
+    # ---- Requests from the client ----------------------------------------------------------------
 
     async def read(self, requests: AsyncIterator[pb.WatchRequest]) -> None:
-        """Requests of one account are carried out in their order. Other accounts do not wait for
-        them: many callers may share a stream, and the replica of one of them may be behind.
+        """Process the client's subscribe and unsubscribe requests until its stream ends.
+
+        Requests for one account are processed in order. Different accounts are processed
+        concurrently, because many callers may share a stream and one account's replica may be
+        lagging.
         """
         async for request in requests:
             while len(self._answers) >= ANSWERS_WAITING_MAX:
@@ -193,9 +204,9 @@ class _Stream:
                 case "unsubscribe":
                     self._end(request.account_id, None)
                 case _:
-                    raise validate.bad("action", "subscribe or unsubscribe")
+                    raise validate.bad("action", "either subscribe or unsubscribe must be set")
         except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
-            self._end(request.account_id, to_error(error, "a subscription of Watch"))
+            self._end(request.account_id, to_error(error, "a Watch subscription"))
 
     async def _subscribe(self, account_id: str, asked: pb.WatchSubscribe) -> None:
         validate.account_id(account_id)
@@ -203,12 +214,13 @@ class _Stream:
         kinds = kinds_of(asked.types, "types")
         since = validate.state(asked.since_state, "since_state") if asked.since_state else None
         at = await self._reading(account_id, since)
-        # From here to the end nothing is awaited, so no change can come between.
+        # Nothing below awaits, so no change can be missed before the subscription is registered.
         known = account_id in self._subscriptions
         if not known and len(self._subscriptions) >= ACCOUNTS_PER_STREAM_MAX:
             metadata = {"limit": "watched_accounts_per_stream", "max": str(ACCOUNTS_PER_STREAM_MAX)}
             raise errors.LimitReachedError(
-                f"at most {ACCOUNTS_PER_STREAM_MAX} accounts a stream", metadata=metadata
+                f"one stream can watch at most {ACCOUNTS_PER_STREAM_MAX} accounts",
+                metadata=metadata,
             )
         if since is None:
             since = tokens.decode_state(at.state)
@@ -231,7 +243,7 @@ class _Stream:
         try:
             return await read_levels.read(account_id, options, call)
         except (errors.AccountNotFoundError, Refused):
-            # It may have been created where this replica has not got to yet.
+            # This replica may not have applied the creation of the account yet.
             options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
             return await read_levels.read(account_id, options, call)
 
@@ -252,10 +264,10 @@ class _Stream:
         self._answers.append(response)
         self._due.set()
 
-    # ---- what is sent
+    # ---- Responses to the client -----------------------------------------------------------------
 
     def next(self) -> pb.WatchResponse | None:
-        """What to send now; None when there is nothing."""
+        """Return the next response to send, or None if there is nothing to send."""
         now_s = self._node.now_s()
         if now_s - self._checked_s >= CHECK_S:
             self._checked_s = now_s
@@ -277,8 +289,9 @@ class _Stream:
         return None
 
     def _check(self) -> None:
-        """Ends subscriptions whose replica stopped or left; after a snapshot anything may have
-        changed.
+        """End the subscriptions whose replica has stopped or been removed.
+
+        Accounts whose replica installed a snapshot are marked as changed.
         """
         here = set(self._node.replicas())
         seen = {(each.replica, id(each.view)) for each in self._subscriptions.values()}
@@ -287,7 +300,10 @@ class _Stream:
         for account_id, subscription in list(self._subscriptions.items()):
             replica = subscription.replica
             if replica.stopped or replica not in here:
-                self._end(account_id, errors.ShuttingDownError("the replica here stopped"))
+                self._end(
+                    account_id,
+                    errors.ShuttingDownError("the account's replica on this node has stopped"),
+                )
             elif subscription.view is not replica.view:
                 self.touch(account_id)
 
@@ -296,7 +312,9 @@ class _Stream:
         view = subscription.view = subscription.replica.view
         now = convert.state_of(queries.account_state(view, account_id))
         if now.incarnation != subscription.since.incarnation:
-            raise errors.StateTooOldError("the account began another life")
+            raise errors.StateTooOldError(
+                "the account was deleted and created again, or restored; resynchronize in full"
+            )
         if now.modseq <= subscription.place.modseq:
             return None
         changed = changes.summary(view, account_id, subscription.place)

@@ -1,9 +1,10 @@
-"""WatchShard: sends an indexer everything that changes in a shard, at any replica of it.
+"""The WatchShard RPC, which streams all changes of a shard to an indexer from any replica.
 
-As Watch, it remembers which accounts changed and not what: their change records are read when the
-stream can take more. The cursor is a time of the shard's clock up to which everything was sent, so
-every replica understands it; changes of that very millisecond may be sent twice. It also names the
-history of the shard: after a majority was lost for good, what was sent before is not known.
+Like Watch, it queues only the ids of changed accounts, and reads their change records when the
+stream can send more. The cursor is a time on the shard's clock up to which all changes were sent,
+so it is valid on every replica. Changes in exactly that millisecond may be sent twice. The cursor
+also identifies the shard's history, because changes that were already sent may be lost after a
+forced recovery from the loss of a majority.
 """
 
 from __future__ import annotations
@@ -28,12 +29,13 @@ from mailraft.wire import errors, tokens
 
 HEARTBEAT_S = 15.0
 CHECK_S = 1.0
-# Accounts that changed and were not sent yet; past it all of the shard are looked through.
+# If more accounts than this have unsent changes, all accounts of the shard are scanned instead.
 TOUCHED_MAX = 100_000
 ACCOUNTS_AT_ONCE = 50
 CHANGES_PER_RESPONSE_MAX = 1_000
 
-_CURSOR = struct.Struct(">Q")  # the history in what a time leaves free: none, until one is lost
+# The history number is in the bits above the time. It is 0 until a forced recovery.
+_CURSOR = struct.Struct(">Q")
 _TIME_BITS = 48
 
 
@@ -44,9 +46,15 @@ class WatchShard:
     async def WatchShard(
         self, request: pb.WatchShardRequest, call: Call
     ) -> AsyncIterator[pb.WatchShardResponse]:
-        """Raises SHARD_NOT_FOUND, STATE_TOO_OLD; SHUTTING_DOWN when this replica ends."""
+        """Stream the changes of a shard after the request's cursor, or from now if it has none.
+
+        Raises SHARD_NOT_FOUND, STATE_TOO_OLD, or SHUTTING_DOWN when the local replica stops.
+        """
         if request.read_options.min_state:
-            raise validate.bad("read_options.min_state", "must be empty: it is of one account")
+            raise validate.bad(
+                "read_options.min_state",
+                "must be empty because a state token applies to a single account",
+            )
         level = read_levels.level_of(request.read_options, call)
         replica = read_levels.of_shard(request.shard, request.read_options.require_replica, call)
         point = await read_levels.at(replica, level, call)
@@ -71,8 +79,8 @@ class WatchShard:
         view, said_s = replica.view, call.node.now_s()
         while True:
             if self._stopping.is_set() or replica.stopped:
-                raise errors.ShuttingDownError("this replica stops")
-            if replica.view is not view:  # it began anew with a snapshot
+                raise errors.ShuttingDownError("this replica is shutting down")
+            if replica.view is not view:  # The replica has installed a snapshot.
                 view = replica.view
                 touched.everything = True
             if not touched.due:
@@ -81,7 +89,7 @@ class WatchShard:
                     said_s = call.node.now_s()
                 await touched.wait(CHECK_S)
                 continue
-            # What comes from here on is of the next round, and not older than this.
+            # Later changes belong to the next round, and their times are at least this value.
             until_ms = changes_shard.clock_ms(view)
             async for name in _names(replica, touched):
                 after = 0
@@ -100,7 +108,7 @@ class WatchShard:
 
 
 class _Cursor(NamedTuple):
-    """Up to where changes were sent."""
+    """The position in a shard's history up to which changes have been sent."""
 
     shard: int
     history: int
@@ -113,7 +121,7 @@ class _Cursor(NamedTuple):
 
 
 class _Touched:
-    """Accounts that changed since they were asked for last."""
+    """The set of accounts that have changed since the last round of a WatchShard stream."""
 
     def __init__(self, *, everything: bool) -> None:
         self.everything = everything
@@ -136,7 +144,7 @@ class _Touched:
             self._due.set()
 
     def take(self) -> list[str] | None:
-        """The accounts of a new round; None: all there are."""
+        """Return and reset the ids of the changed accounts. None means that all must be scanned."""
         names, self._names = self._names, {}
         if self.everything:
             self.everything = False
@@ -169,16 +177,22 @@ async def _names(replica: Replica, touched: _Touched) -> AsyncGenerator[str, Non
 
 
 def _opened(request: pb.WatchShardRequest, history: int) -> _Cursor:
-    """Raises BAD_FIELD, and STATE_TOO_OLD for a cursor of another history."""
+    """Decode the cursor of a WatchShard request.
+
+    Raises BAD_FIELD if it is malformed, and STATE_TOO_OLD if it predates a forced recovery.
+    """
     try:
         position = tokens.open_page_token(request.cursor, ("WatchShard", request.shard))
         (packed,) = _CURSOR.unpack(position)
     except (errors.BadPageTokenError, struct.error):
-        raise validate.bad("cursor", "of a response about this shard") from None
+        raise validate.bad(
+            "cursor", "must be a cursor from a WatchShard response for this shard"
+        ) from None
     found = _Cursor(request.shard, packed >> _TIME_BITS, packed & (1 << _TIME_BITS) - 1)
     if found.history != history:
         raise errors.StateTooOldError(
-            "the shard lost its majority for good, and changes that were sent may be lost"
+            "the shard was force-recovered after losing its majority, so changes that were "
+            "already sent may be lost; resynchronize in full"
         )
     return found
 
