@@ -111,7 +111,7 @@ def test_recipients_share_one_body(mail: Driver, alice: str) -> None:
 def test_a_batch_append_is_all_or_nothing(mail: Driver, alice: str) -> None:
     """If the last of three messages is refused, none of them, no UID and no MODSEQ was used."""
     before = (mail.account(alice), mail.mailboxes(alice))
-    items = (Item(b"one"), Item(b"two"), Item(b"three", keywords=("not a keyword",)))
+    items = (Item(b"one"), Item(b"two"), Item(b"three", keywords=("not a valid keyword",)))
     assert mail.run(Append(alice, items)) == [Refusal("BAD_FIELD")]
     assert (mail.account(alice), mail.mailboxes(alice)) == before
     assert mail.messages(alice, "1") == []

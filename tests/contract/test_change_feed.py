@@ -348,7 +348,7 @@ def test_who_knows_a_mailbox_misses_nothing_however_long_it_is_at_rest() -> None
     page = changes_of(quiet, record.highest_modseq)
     assert (page.changed, page.vanished, page.modseq) == ([], [], record.highest_modseq)
     for mailbox, since in ((quiet, record.highest_modseq - 1), (1, account.trimmed_modseq - 1)):
-        with pytest.raises(Refused, match="no longer held"):
+        with pytest.raises(Refused, match="no longer retained"):
             changes_of(mailbox, since)
 
 

@@ -61,7 +61,7 @@ async def test_headers_come_as_they_were_written(
     assert found == [b"X-Kind: 1\r\nSubject: \xe4\r\n\r\n", b"A: b\n\n", b"\r\n", odd[2], b""]
     one = await mail.get_message("alice", first.messages[0].id, view=MessageView.HEADER)
     assert one == first.messages[0]
-    with pytest.raises(errors.BadFieldError, match="HEADER is of GetMessage"):
+    with pytest.raises(errors.BadFieldError, match="HEADER is supported only by GetMessage"):
         await mail.list_messages("alice", view=MessageView.HEADER)
 
 

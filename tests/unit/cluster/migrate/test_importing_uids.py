@@ -98,7 +98,7 @@ async def test_the_store_gives_no_uid_twice(client: AsyncClient) -> None:
     await client.update_mailbox(ALICE, "INBOX", uid_validity=4_000_000_000)
     await client.append(ALICE, [NewMessage(mail("1", text="x" * 2**20).encode(), uid=5)])
     for uids in ([5], [9, 8]):
-        with pytest.raises(errors.BadFieldError, match="uid: at least"):
+        with pytest.raises(errors.BadFieldError, match="uid: must be at least"):
             await client.append(ALICE, [NewMessage(b"x", uid=uid) for uid in uids])
     with pytest.raises(errors.MailboxNotEmptyError):
         await client.update_mailbox(ALICE, "INBOX", uid_validity=7)
