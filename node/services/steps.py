@@ -1,7 +1,9 @@
-"""Does long reads in short steps: consensus and other calls get their turn of the event loop.
+"""Divides long calls into time slices, so that consensus and other calls keep running.
 
-A search may look at thousands of messages, by hundreds of conditions. While a step runs nothing
-else does, and a leader that is silent for too long is replaced.
+Nothing else runs on the event loop during a slice, and a leader that is silent for too long is
+replaced. Calls that process many messages use CallTimeSlice to yield in round-robin order. Long
+reads, such as a search of thousands of messages, use ReadScheduler, which also limits their total
+share of the event loop.
 """
 
 from __future__ import annotations
@@ -19,32 +21,36 @@ from mailraft.wire import errors
 if TYPE_CHECKING:
     from mailraft.node.services.base import Call
 
-# A step that has taken so long ends with the message that it is at.
+# When a slice of a long read has run for this long, it ends after the current message.
 STEP_S = 0.01
-# All long reads of a node together take this share of the loop's time. grpc.aio accepts about one
-# call a turn of the loop, so each long turn delays every caller.
+# The share of the event loop's time that all long reads of a node may use together. grpc.aio
+# accepts about one call per loop iteration, so long iterations delay every client.
 SHARE = 0.5
-# What they take at once before they wait: most searches are short.
+# Long reads may exceed their share by this much before they wait, because most searches are short.
 BURST_S = 0.005
 
-# A call that has gone on for so long gives way. A single delivery needs some twenty turns of the
-# loop, and may wait for a step in each.
+# A call yields after running for this long. A single delivery needs about twenty loop iterations,
+# and may wait for another call's slice in each of them.
 CALL_SLICE_S = 0.001
 
-# Calls that wait for their next step. The first has it in the next turn of the loop, alone.
+# The calls that are waiting for their next slice. Only the first of them runs in the next loop
+# iteration.
 _line: deque[object] = deque()
 
 Result = TypeVar("Result")
 
 
 class Step:
-    """Of one call, and of all calls in a batch together."""
+    """The current time slice of one call, or of all calls in one batch."""
 
     def __init__(self) -> None:
         self._until_s = time.monotonic() + CALL_SLICE_S
 
     async def give_way(self) -> None:
-        """To be asked between mails. Returns at once until the step has taken its time."""
+        """Yield to other calls if the time slice is used up, and otherwise return immediately.
+
+        Call this between messages.
+        """
         if time.monotonic() <= self._until_s:
             return
         place = object()
@@ -53,7 +59,8 @@ class Step:
             while True:
                 first = _line[0] is place
                 await asyncio.sleep(0)
-                if time.monotonic() <= self._until_s:  # another call of the batch had the turn
+                # Another call of the same batch has started a new slice.
+                if time.monotonic() <= self._until_s:
                     return
                 if first:
                     self._until_s = time.monotonic() + CALL_SLICE_S
@@ -63,9 +70,9 @@ class Step:
 
 
 class SteadyView:
-    """Implements View for a long read: one state, whatever is applied while the read pauses.
+    """A View that shows one consistent state to a long read, even while the read pauses.
 
-    Until the first pause that is the live view, which is cheaper to read.
+    Until pin() is called at the first pause, it reads the live view, which is cheaper.
     """
 
     def __init__(self, live: LiveView) -> None:
@@ -88,38 +95,46 @@ class SteadyView:
         return self._view.scan(start, end, reverse=reverse)
 
     def close(self) -> None:
-        """A pinned view keeps files of the store, and the garbage collector may come late."""
+        """Release the pinned snapshot, which prevents the storage engine from deleting old
+        files.
+        """
         self._view = self._live
 
 
 class Steps:
-    """Of all long reads of a node."""
+    """Runs the long reads of a node in time slices, within a share of the event loop's time."""
 
     def __init__(self) -> None:
-        self._until_s = math.inf  # of the step that runs
-        self._paid_s = 0.0  # when others will have had their share of the loop
+        self._until_s = math.inf  # The end of the current slice.
+        self._paid_s = 0.0  # The time at which other work will have had its share of the loop.
         self._line = asyncio.Lock()
 
     def over(self) -> bool:
-        """Whether the step that runs has taken its time."""
+        """Return whether the current time slice of a long read is used up."""
         return time.monotonic() >= self._until_s
 
     async def turn(self, call: Call) -> None:
-        """Wait until a step may begin: first come, first served. Raises DeadlineExceededError."""
+        """Wait until a long read may start its next time slice, in first-come, first-served order.
+
+        Raises DeadlineExceededError if the call's deadline passes first.
+        """
         if self._left_s() <= 0 and not self._line.locked():
             return
         try:
             async with asyncio.timeout(call.deadline_s - call.node.now_s()), self._line:
-                await asyncio.sleep(self._left_s())  # below 0: not at all
+                await asyncio.sleep(self._left_s())  # A negative delay does not wait.
         except TimeoutError:
-            raise errors.DeadlineExceededError("too much to read in the time of the call") from None
+            raise errors.DeadlineExceededError(
+                "the read could not be completed before the call's deadline"
+            ) from None
 
     async def run(
         self, work: Generator[None, None, Result], view: SteadyView, call: Call
     ) -> Result:
-        """The result of work on a view, which yields where it may pause. It begins at once.
+        """Run the generator `work` in time slices, starting immediately, and return its result.
 
-        Raises DeadlineExceededError.
+        The generator yields wherever it may be paused, and `view` is pinned before the first pause.
+        Raises DeadlineExceededError if the call's deadline passes.
         """
         while True:
             began_s = time.monotonic()
