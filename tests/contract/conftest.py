@@ -1,7 +1,7 @@
-"""The store under test: a state machine alone, and a whole node that is asked over gRPC.
+"""Fixtures that run each contract test against the state machine and against a gRPC node.
 
-MAILRAFT_CONTRACT_LEVELS=machine leaves the node out, as the mutants do. Drivers of a cluster are in
-tests/system/cluster.
+MAILRAFT_CONTRACT_LEVELS=machine skips the node, as the mutation tests do. The drivers for a cluster
+are in tests/system/cluster.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from one_node import OneNode
 
 LEVELS = os.environ.get("MAILRAFT_CONTRACT_LEVELS", "machine node").split()
 
-# What no service passes on, or nobody outside of a node can see: why a test is of the machine only.
-_FEED = "the feed as it is kept: callers are told each object once (test_on_node)"
-_FORM = "a form that services refuse before the machine is asked: empty, or twice the same"
-_BELOW = "looks below what a Driver shows: steps, paths, queries or how many bodies are kept"
-_PARTS = "parts one by one: to callers an upload is one stream (test_services_upload)"
+# The reasons why some tests run only against the state machine.
+_FEED = "reads raw change records, whereas the API reports each object once (see test_on_node)"
+_FORM = "uses empty or duplicate values, which the handlers reject before the state machine"
+_BELOW = "inspects internals that a Driver does not expose: steps, paths, queries or body counts"
+_PARTS = "sends single upload parts, whereas the API has one stream per upload"
 MACHINE_ONLY = {
     **dict.fromkeys(
         (
@@ -86,7 +86,7 @@ MACHINE_ONLY = {
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Every test that asks for a store once a level."""
+    """Parametrize each test that uses a store with the layers that it can run against."""
     if "level" in metafunc.fixturenames:
         only = metafunc.function.__name__ in MACHINE_ONLY
         metafunc.parametrize("level", ["machine"] if only else LEVELS)
@@ -94,7 +94,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture(scope="session")
 def node() -> Iterator[OneNode]:
-    """One for all tests; each has accounts of its own on it."""
+    """A node that all tests share. Each test uses its own accounts on it."""
     running = OneNode()
     yield running
     running.close()
@@ -102,7 +102,7 @@ def node() -> Iterator[OneNode]:
 
 @pytest.fixture
 def mail(level: str, request: pytest.FixtureRequest) -> Driver:
-    """An empty store."""
+    """A driver for an empty mail store."""
     if level == "machine":
         return ApplyDriver()
     node: OneNode = request.getfixturevalue("node")
@@ -111,7 +111,7 @@ def mail(level: str, request: pytest.FixtureRequest) -> Driver:
 
 @pytest.fixture
 def alice(mail: Driver) -> str:
-    """An account with an inbox, "1"."""
+    """The id of a new account whose INBOX has the id "1"."""
     (created,) = mail.run(CreateAccount("alice"))
     assert isinstance(created, Done)
     return "alice"

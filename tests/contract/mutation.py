@@ -1,8 +1,8 @@
-"""Takes out, one at a time, the code that keeps an invariant, and shows that its test sees it:
-`make contract-mutants`.
+"""Mutation tests for the mail store's invariants, run by `make contract-mutants`.
 
-A mutant is a line of node/mailstore written otherwise, and the test that must fail then. Functions
-get the mutated code in place, so it counts wherever they were imported.
+Each mutant changes a line of node/mailstore that enforces an invariant, and names the test that
+must then fail. The code of functions is replaced in place, so the mutation applies wherever they
+were imported.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ import pytest
 from tests.support.mutated import mutated
 
 FOLDER = Path(__file__).parent
-# What is taken out is of the state machine, and so is who sees it.
+# The mutants change only the state machine, so the tests do not need to run against a node.
 os.environ["MAILRAFT_CONTRACT_LEVELS"] = "machine"
 
 
 @dataclass(frozen=True)
 class Mutant:
-    """One line, and what it becomes."""
+    """A change to the source that breaks an invariant, and the test that must detect it."""
 
-    invariant: int  # of shared/mail-semantics.md
-    promise: str  # what is broken
-    module: str  # of node/mailstore
+    invariant: int  # The invariant's number in docs/invariants.md.
+    promise: str  # The guarantee that the mutant breaks.
+    module: str  # The module name, relative to node/mailstore.
     old: str
     new: str
-    test: str  # file::name, without test_ and .py
+    test: str  # The test as file::name, without the test_ prefixes and .py.
 
 
 MUTANTS = (
     Mutant(
         1,
-        "UIDs are never given again",
+        "UIDs are never reused",
         "messages.memberships",
         "mailbox.total_messages -= 1",
         "mailbox.total_messages -= 1; mailbox.uid_next = min(mailbox.uid_next, uid)",
@@ -45,7 +45,7 @@ MUTANTS = (
     ),
     Mutant(
         2,
-        "UIDNEXT changes only when mail is added",
+        "UIDNEXT changes only when a message is added",
         "messages.memberships",
         "mailbox.highest_modseq = account.modseq",
         "mailbox.highest_modseq = account.modseq; mailbox.uid_next += 1",
@@ -53,7 +53,7 @@ MUTANTS = (
     ),
     Mutant(
         3,
-        "a recreated mailbox has another UIDVALIDITY",
+        "a recreated mailbox has a new UIDVALIDITY",
         "accounts.account_change",
         "following = self.record.last_uid_validity + 1",
         "following = 1",
@@ -77,7 +77,7 @@ MUTANTS = (
     ),
     Mutant(
         5,
-        "what is destroyed is told",
+        "destroyed messages are reported",
         "messages.expunge",
         "account.destroyed(_MESSAGE, last.message, thread=last.thread)",
         "pass",
@@ -85,7 +85,7 @@ MUTANTS = (
     ),
     Mutant(
         5,
-        "UIDs that vanish are told",
+        "vanished UIDs are reported",
         "queries.changes_rows",
         'txn.put(keys.vanished(prefix, mailbox, modseq, uid), b"")',
         "pass",
@@ -93,7 +93,7 @@ MUTANTS = (
     ),
     Mutant(
         5,
-        "changes are held for thirty days",
+        "changes are retained for thirty days",
         "upkeep.do_chore",
         "if change.time_ms > oldest_ms or",
         "if",
@@ -101,7 +101,7 @@ MUTANTS = (
     ),
     Mutant(
         6,
-        "a conditional change leaves the modified alone",
+        "a conditional change skips modified messages",
         "messages.keywords",
         "each.modseq > command.unchanged_since",
         "False",
@@ -109,7 +109,7 @@ MUTANTS = (
     ),
     Mutant(
         6,
-        "UNCHANGEDSINCE 0 is a value",
+        "UNCHANGEDSINCE 0 is a valid condition",
         "messages.keywords",
         'command.HasField("unchanged_since") and',
         "command.unchanged_since > 0 and",
@@ -117,7 +117,7 @@ MUTANTS = (
     ),
     Mutant(
         7,
-        "+A and +B leave both",
+        "concurrent keyword additions both apply",
         "messages.keywords",
         "(set(before.keywords) - self.remove) | self.add",
         "self.add",
@@ -125,7 +125,7 @@ MUTANTS = (
     ),
     Mutant(
         7,
-        "the flag Deleted is of one mailbox",
+        "the Deleted flag is per mailbox",
         "messages.memberships",
         "    membership.deleted = deleted",
         "    for each in message.memberships:\n        each.deleted = deleted",
@@ -133,7 +133,7 @@ MUTANTS = (
     ),
     Mutant(
         8,
-        "the quota is never passed",
+        "the quota is never exceeded",
         "messages.messages",
         "0 < record.quota_bytes * factor < used_bytes",
         "False",
@@ -141,7 +141,7 @@ MUTANTS = (
     ),
     Mutant(
         8,
-        "what is expunged uses no quota",
+        "expunged messages use no quota",
         "messages.expunge",
         "record.used_bytes -= last.size_bytes",
         "pass",
@@ -149,7 +149,7 @@ MUTANTS = (
     ),
     Mutant(
         8,
-        "an upload fits the quota",
+        "an upload must fit in the quota",
         "messages.uploads",
         "0 < account.quota_bytes < account.used_bytes + asked.size_bytes",
         "False",
@@ -157,7 +157,7 @@ MUTANTS = (
     ),
     Mutant(
         8,
-        "what was uploaded counts when it is a message",
+        "an uploaded message counts against the quota",
         "messages.blobs",
         "        position.ordinal,\n        blob.size_bytes,",
         "        position.ordinal,\n        0,",
@@ -165,7 +165,7 @@ MUTANTS = (
     ),
     Mutant(
         9,
-        "unseen equals a scan",
+        "the unseen count equals a full scan",
         "messages.memberships",
         "mailbox.unseen_messages += unseen",
         "pass",
@@ -181,7 +181,7 @@ MUTANTS = (
     ),
     Mutant(
         11,
-        "a refused append leaves nothing",
+        "a rejected append changes nothing",
         "machine",
         "context.txn.begin()\n    reply = run(context, asked)\n    context.txn.commit()",
         "reply = run(context, asked)",
@@ -197,7 +197,7 @@ MUTANTS = (
     ),
     Mutant(
         12,
-        "a part goes where it belongs",
+        "upload parts are stored in order",
         "messages.uploads",
         "upload is None or asked.offset_bytes != stored_bytes",
         "upload is None",
@@ -205,7 +205,7 @@ MUTANTS = (
     ),
     Mutant(
         13,
-        "a rename takes the children along",
+        "a rename applies to child mailboxes",
         "accounts.mailbox_change",
         "mailbox.parent, mailbox.name = parent, name",
         "mailbox.parent, mailbox.name = parent, name; "
@@ -214,7 +214,7 @@ MUTANTS = (
     ),
     Mutant(
         13,
-        "an old path is gone",
+        "a rename removes the old path",
         "accounts.mailbox_change",
         "    _drop_name(account, mailbox)\n    mailbox.parent",
         "    mailbox.parent",
@@ -230,7 +230,7 @@ MUTANTS = (
     ),
     Mutant(
         14,
-        "bodies that nobody took are freed",
+        "unreferenced new bodies are freed",
         "machine",
         "blobs.free_untaken(context)",
         "pass",
@@ -238,7 +238,7 @@ MUTANTS = (
     ),
     Mutant(
         14,
-        "a body stays while anybody refers to it",
+        "a referenced body is kept",
         "messages.blobs",
         "    blob.references += 1",
         "    blob.references = 1",
@@ -246,7 +246,7 @@ MUTANTS = (
     ),
     Mutant(
         14,
-        "a dropped upload leaves nothing",
+        "an aborted upload is freed",
         "messages.uploads",
         "            blobs.let_go(txn, each.index, each.ordinal, now_ms)",
         "            pass",
@@ -254,7 +254,7 @@ MUTANTS = (
     ),
     Mutant(
         14,
-        "an upload that is not finished goes",
+        "an incomplete upload expires",
         "messages.uploads",
         "    chores.enqueue(context.txn, upload.expires_ms, chores.EXPIRE_UPLOADS, prefix)",
         "    pass",
@@ -262,7 +262,7 @@ MUTANTS = (
     ),
     Mutant(
         14,
-        "all parts of a large message go with it",
+        "all parts of a large message are freed with it",
         "messages.blobs",
         "bodies.update(((each.index, each.ordinal), None) for each in blob.parts)",
         "pass",
@@ -270,7 +270,7 @@ MUTANTS = (
     ),
     Mutant(
         15,
-        "an upload's request is of one content",
+        "an upload's request id identifies one content",
         "messages.uploads",
         "(upload.size_bytes, upload.sha256) != (asked.size_bytes, asked.sha256)",
         "False",
@@ -278,7 +278,7 @@ MUTANTS = (
     ),
     Mutant(
         15,
-        "a retry answers the same",
+        "a retry returns the same reply",
         "shard_clock",
         "txn.put(keys.request(bucket, request_id, account), record)",
         "pass",
@@ -286,7 +286,7 @@ MUTANTS = (
     ),
     Mutant(
         16,
-        "no account reads another's bytes",
+        "no account can read another account's blobs",
         "messages.blobs",
         "blob is None or txn.get(access) is None",
         "blob is None",
@@ -302,7 +302,7 @@ MUTANTS = (
     ),
     Mutant(
         18,
-        "a new account is a later life",
+        "a recreated account is a later incarnation",
         "accounts.accounts",
         "max(context.entry_index, earlier.creation_index + 1)",
         "context.entry_index",
@@ -320,7 +320,7 @@ MUTANTS = (
 
 
 def fails(*tests: str) -> bool:
-    """Runs tests in this process, as its code is now."""
+    """Run the given tests in this process, and return whether any of them fails."""
     parts = [test.split("::") for test in tests]
     nodes = [f"{FOLDER / f'test_{file}.py'}::test_{name}" for file, name in parts]
     with contextlib.redirect_stdout(io.StringIO()) as output:
@@ -331,21 +331,21 @@ def fails(*tests: str) -> bool:
 
 
 def caught(mutant: Mutant) -> bool:
-    """Whether the test of the invariant fails without what keeps it."""
+    """Apply a mutant, and return whether its test detects it."""
     with mutated(f"mailraft.node.mailstore.{mutant.module}", (mutant.old, mutant.new)):
         return fails(mutant.test)
 
 
 def main() -> int:
-    """A line per mutant; 1 when one survives."""
+    """Run all mutants and print a line for each. Return 1 if any mutant survives."""
     survivors = 0
     if fails(*dict.fromkeys(mutant.test for mutant in MUTANTS)):
-        print("the tests fail as it is: no mutant would tell anything")
+        print("the tests fail without any mutant, so mutation testing would be meaningless")
         return 1
     for mutant in MUTANTS:
         seen = caught(mutant)
         survivors += not seen
-        how = f"seen by test_{mutant.test.partition('::')[2]}" if seen else "SURVIVES"
+        how = f"detected by test_{mutant.test.partition('::')[2]}" if seen else "SURVIVES"
         print(f"{mutant.invariant:2}  {mutant.promise:48} {how}", flush=True)
     print(f"{len(MUTANTS)} mutants, {survivors} survive")
     return 1 if survivors else 0

@@ -1,4 +1,4 @@
-"""Invariants 1, 2, 9, 11, 12 and 19 of a mail store, as far as adding mail goes."""
+"""Tests of invariants 1, 2, 9, 11, 12 and 19 for deliveries and appends."""
 
 from mailbox_driver import (
     Append,
@@ -15,19 +15,19 @@ from mailbox_driver import (
 
 
 def done(outcome: object) -> Done:
-    """What must not have been refused."""
+    """Assert that a call succeeded, and return its outcome."""
     assert isinstance(outcome, Done), outcome
     return outcome
 
 
 def delivered(outcome: object) -> tuple[Done | Refusal, ...]:
-    """The answers of a delivery."""
+    """Assert that an outcome is that of a delivery, and return its per-recipient results."""
     assert isinstance(outcome, Delivered), outcome
     return outcome.each
 
 
 def test_uids_rise_in_commit_order(mail: Driver, alice: str) -> None:
-    """Deliveries and appends of one mailbox get rising UIDs in the order they were committed."""
+    """Deliveries and appends to one mailbox get ascending UIDs in commit order."""
     outcomes = mail.run(
         Deliver(b"one", (To(alice),)),
         Append(alice, (Item(b"two"), Item(b"three"))),
@@ -44,7 +44,7 @@ def test_uids_rise_in_commit_order(mail: Driver, alice: str) -> None:
 
 
 def test_uidnext_changes_only_when_mail_is_added(mail: Driver, alice: str) -> None:
-    """UIDNEXT is above every UID given; refused mail and other mailboxes leave it alone."""
+    """UIDNEXT is not changed by rejected messages or by messages in other mailboxes."""
     mail.run(Deliver(b"one", (To(alice),)))
     (made,) = mail.run(CreateMailbox(alice, "Other"))
     other = done(made).mailbox
@@ -58,8 +58,8 @@ def test_uidnext_changes_only_when_mail_is_added(mail: Driver, alice: str) -> No
     ]
 
 
-def test_uid_validity_is_never_given_twice(mail: Driver, alice: str) -> None:
-    """Mailboxes made within one second still have a UIDVALIDITY of their own each, rising."""
+def test_uid_validity_is_never_reused(mail: Driver, alice: str) -> None:
+    """Mailboxes that are created within one second get distinct, ascending UIDVALIDITY values."""
     mail.run(*(CreateMailbox(alice, f"box {number}") for number in range(5)))
     given = [box.uid_validity for box in mail.mailboxes(alice)]
     assert given == sorted(set(given))
@@ -67,7 +67,7 @@ def test_uid_validity_is_never_given_twice(mail: Driver, alice: str) -> None:
 
 
 def test_counters_equal_a_scan(mail: Driver, alice: str) -> None:
-    """total, unseen and size are exact, a message in two mailboxes counting in both."""
+    """A mailbox's total, unseen and size counters are exact, also for shared messages."""
     (made,) = mail.run(CreateMailbox(alice, "Archive"))
     archive = done(made).mailbox
     mail.run(
@@ -79,8 +79,8 @@ def test_counters_equal_a_scan(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_a_delivery_answers_for_each_recipient(mail: Driver, alice: str) -> None:
-    """One recipient's refusal takes nothing from another; the answers come in the order asked."""
+def test_a_delivery_has_a_result_for_each_recipient(mail: Driver, alice: str) -> None:
+    """Rejecting one recipient does not affect the others, and results are in request order."""
     mail.run(CreateAccount("bob", quota_bytes=3), CreateAccount("carol"))
     answers = delivered(
         mail.run(
@@ -99,7 +99,7 @@ def test_a_delivery_answers_for_each_recipient(mail: Driver, alice: str) -> None
 
 
 def test_recipients_share_one_body(mail: Driver, alice: str) -> None:
-    """A body is kept once for all recipients of a shard, and each can fetch it."""
+    """A delivered body is stored once for all recipients in a shard, and each can fetch it."""
     mail.run(CreateAccount("bob"))
     one, other = delivered(mail.run(Deliver(b"shared", (To(alice), To("bob"))))[0])
     blob = done(one).stored[0].blob
@@ -109,7 +109,7 @@ def test_recipients_share_one_body(mail: Driver, alice: str) -> None:
 
 
 def test_a_batch_append_is_all_or_nothing(mail: Driver, alice: str) -> None:
-    """If the last of three messages is refused, none of them, no UID and no MODSEQ was used."""
+    """If the last message of an append is rejected, no message, UID or MODSEQ is consumed."""
     before = (mail.account(alice), mail.mailboxes(alice))
     items = (Item(b"one"), Item(b"two"), Item(b"three", keywords=("not a valid keyword",)))
     assert mail.run(Append(alice, items)) == [Refusal("BAD_FIELD")]
@@ -119,14 +119,14 @@ def test_a_batch_append_is_all_or_nothing(mail: Driver, alice: str) -> None:
 
 
 def test_fetched_bytes_are_the_appended_bytes(mail: Driver, alice: str) -> None:
-    """Byte for byte, whatever they are: NUL, 8 bit, bare LF, nothing, incompressible, long."""
+    """Any content is returned unchanged: empty, NUL, 8-bit, bare LF, incompressible or long."""
     raws = [b"", b"\0", b"a\nb\r\n", bytes(range(256)) * 40, b"x" * 100_000]
     stored = done(mail.run(Append(alice, tuple(map(Item, raws))))[0]).stored
     assert [mail.fetch(alice, one.blob) for one in stored] == raws
 
 
-def test_acknowledged_mail_is_everywhere(mail: Driver, alice: str) -> None:
-    """What was acknowledged is listed, counted, in the change feed and fetchable."""
+def test_an_acknowledged_message_is_visible_in_all_reads(mail: Driver, alice: str) -> None:
+    """An acknowledged message is listed, counted, in the change feed, and can be fetched."""
     answer = done(delivered(mail.run(Deliver(b"news", (To(alice, (), ("Work",)),)))[0])[0])
     (stored,) = answer.stored
     (listed,) = mail.messages(alice, "1")
@@ -140,8 +140,8 @@ def test_acknowledged_mail_is_everywhere(mail: Driver, alice: str) -> None:
     assert last.changes == (("message", "created", stored.message), ("mailbox", "updated", "1"))
 
 
-def test_mail_goes_where_it_is_sent(mail: Driver, alice: str) -> None:
-    """A target twice is one membership; several targets are several memberships of one message."""
+def test_a_message_is_added_to_each_target_once(mail: Driver, alice: str) -> None:
+    """A message gets one membership in each distinct target mailbox of its delivery."""
     (made,) = mail.run(CreateMailbox(alice, "Lists"))
     lists = done(made).mailbox
     (answer,) = delivered(mail.run(Deliver(b"m", (To(alice, (lists, "1", lists)),)))[0])
@@ -152,7 +152,7 @@ def test_mail_goes_where_it_is_sent(mail: Driver, alice: str) -> None:
 
 
 def test_an_existing_blob_can_be_appended_again(mail: Driver, alice: str) -> None:
-    """A second message of one body shares it; the quota counts each message."""
+    """A message that is appended by blob id shares the body but counts its size again."""
     first = done(mail.run(Append(alice, (Item(b"again"),)))[0]).stored[0]
     second = done(mail.run(Append(alice, (Item(blob=first.blob),)))[0]).stored[0]
     assert second.blob == first.blob
@@ -162,7 +162,7 @@ def test_an_existing_blob_can_be_appended_again(mail: Driver, alice: str) -> Non
 
 
 def test_threads_follow_message_ids(mail: Driver, alice: str) -> None:
-    """A reply joins the thread of what it answers, also when that was never seen itself."""
+    """A reply joins the thread of the message it references, even if that never arrived."""
     mail.run(Deliver(b"root", (To(alice),), message_id="root@x"))
     mail.run(Deliver(b"other", (To(alice),), message_id="other@x"))
     mail.run(Deliver(b"re", (To(alice),), message_id="re@x", references=("root@x",)))
@@ -172,7 +172,7 @@ def test_threads_follow_message_ids(mail: Driver, alice: str) -> None:
 
 
 def test_the_nearest_reference_decides_the_thread(mail: Driver, alice: str) -> None:
-    """A message that refers to two threads joins that of the nearest, and joins them to nothing."""
+    """A message that references two threads joins the nearest one and does not merge them."""
     mail.run(Deliver(b"one", (To(alice),), message_id="one@x"))
     mail.run(Deliver(b"two", (To(alice),), message_id="two@x"))
     both = ("one@x", "two@x")

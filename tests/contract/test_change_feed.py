@@ -1,5 +1,7 @@
-"""What the change feeds promise, against the state machine: whoever keeps a copy of an account or a
-mailbox and takes in what it is told has, page by page, what is there.
+"""Tests of the change feeds against the state machine.
+
+A client that applies every page of changes to its copy of an account or a mailbox must end up with
+the server's state.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ MESSAGE, MAILBOX = record_pb2.OBJECT_KIND_MESSAGE, record_pb2.OBJECT_KIND_MAILBO
 
 
 class Store:
-    """One account in a state machine alone."""
+    """A state machine that contains a single account."""
 
     def __init__(self) -> None:
         self.view = DictView()
@@ -90,7 +92,10 @@ class Store:
         return [record_pb2.MessageRecord.FromString(value).message for _, value in rows]
 
     def objects(self) -> dict[tuple[int, int], int]:
-        """(kind, number) -> MODSEQ of everything that is there; of threads how many messages."""
+        """Return a version for each existing object, keyed by (kind, number).
+
+        The version is a MODSEQ or, for a thread, its number of messages.
+        """
         found: dict[tuple[int, int], int] = {}
         for mailbox in queries.mailboxes(self.view, ACCOUNT, 0, 100)[0]:
             found[MAILBOX, mailbox.mailbox] = mailbox.highest_modseq + mailbox.object_modseq
@@ -101,7 +106,7 @@ class Store:
         return found
 
     def shown(self, mailbox: int) -> dict[int, tuple[int, tuple[str, ...], bool]]:
-        """UID -> MODSEQ, keywords and the flag Deleted of what is in a mailbox."""
+        """Return the MODSEQ, keywords and Deleted flag of each message in a mailbox, by UID."""
         page = queries.page(
             self.view,
             ACCOUNT,
@@ -118,7 +123,7 @@ class Store:
 
 @dataclass
 class Copy:
-    """A client that knows which objects there are, and how they were when it was last told."""
+    """A client's cached copy of an account's objects, which it updates from the change feed."""
 
     place: changes.Place
     objects: dict[tuple[int, int], int]
@@ -130,7 +135,7 @@ class Copy:
             if kind == record_pb2.OBJECT_KIND_ACCOUNT:
                 continue
             told = [*each.created, *each.updated, *each.destroyed]
-            assert len(told) == len(set(told)), "each id once"
+            assert len(told) == len(set(told)), "each id must be listed only once"
             for number in each.created:
                 self.objects.setdefault((kind, number), -1)
             for number in (*each.created, *each.updated):
@@ -142,7 +147,7 @@ class Copy:
         return found.more
 
     def refresh(self, store: Store) -> None:
-        """Fetches what was told to have changed, as it is now."""
+        """Fetch the current version of each object that the feed reported as changed."""
         now = store.objects()
         for key in self.stale:
             if key in now:
@@ -166,7 +171,7 @@ STEPS = st.lists(
 
 
 def carry_out(store: Store, step: tuple[str, int, int]) -> None:
-    """One command about some of the messages there are, or of those that were."""
+    """Run one generated command on some of the store's existing or expunged messages."""
     name, pick, many = step
     numbers = store.numbers()[pick % 3 :: 2][:many] or [pick]
     selection = command_pb2.Selection(messages=numbers)
@@ -207,15 +212,16 @@ def carry_out(store: Store, step: tuple[str, int, int]) -> None:
 
 @settings(max_examples=150, deadline=None)
 @given(before=STEPS, between=STEPS, after=STEPS, count=st.integers(2, 6), pages=st.integers(0, 4))
-def test_a_copy_and_its_changes_are_what_is_there(
+def test_applying_changes_to_a_copy_yields_the_current_state(
     before: list[tuple[str, int, int]],
     between: list[tuple[str, int, int]],
     after: list[tuple[str, int, int]],
     count: int,
     pages: int,
 ) -> None:
-    """state(A) + ListChanges(A→B) = state(B): with expunges, undeletions and page limits, and with
-    changes that come in between two pages.
+    """A copy of an account that applies all pages of ListChanges equals the account.
+
+    This holds with expunges, undeletes, small pages and changes between two pages.
     """
     store = Store()
     for step in before:
@@ -236,16 +242,17 @@ def test_a_copy_and_its_changes_are_what_is_there(
 
 
 def memberships(store: Store) -> dict[int, set[int]]:
-    """Message -> the mailboxes that it is in, as readers see it."""
+    """Return the mailboxes of each visible message, by message number."""
     numbers = store.numbers()
     pages = (numbers[at : at + 1000] for at in range(0, len(numbers), 1000))
     records = (each for page in pages for each in queries.messages(store.view, ACCOUNT, page)[0])
     return {each.message: {place.mailbox for place in each.memberships} for each in records}
 
 
-def test_a_destroyed_mailbox_takes_its_memberships_along() -> None:
-    """A large mailbox that is deleted: whoever drops the memberships of a mailbox that is told as
-    destroyed has what is there at once, and after each step that clears it.
+def test_a_destroyed_mailbox_implies_the_removal_of_its_memberships() -> None:
+    """A client stays consistent while a large deleted mailbox is emptied in steps.
+
+    It only has to drop the memberships of a mailbox that is reported as destroyed.
     """
     store = Store()
     made = command_pb2.CreateMailbox(account_id=ACCOUNT, name="large")
@@ -284,15 +291,16 @@ def test_a_destroyed_mailbox_takes_its_memberships_along() -> None:
 
 @settings(max_examples=150, deadline=None)
 @given(before=STEPS, between=STEPS, after=STEPS, count=st.integers(1, 4), known=st.booleans())
-def test_a_mailbox_and_its_changes_are_what_is_there(
+def test_applying_mailbox_changes_yields_the_current_mailbox(
     before: list[tuple[str, int, int]],
     between: list[tuple[str, int, int]],
     after: list[tuple[str, int, int]],
     count: int,
     known: bool,
 ) -> None:
-    """A client that takes in changed and vanished UIDs shows what the mailbox shows, from a MODSEQ
-    that it knows or from nothing (RFC 7162 section 3.2.5).
+    """A client that applies changed and vanished UIDs ends up with the mailbox's content.
+
+    This holds both from a known MODSEQ and for an initial synchronization (RFC 7162 section 3.2.5).
     """
     store = Store()
     for step in before:
@@ -327,8 +335,8 @@ def test_a_mailbox_and_its_changes_are_what_is_there(
     assert since == queries.mailbox(store.view, ACCOUNT, 1).highest_modseq
 
 
-def test_who_knows_a_mailbox_misses_nothing_however_long_it_is_at_rest() -> None:
-    """Others change, and what vanished long ago is forgotten: of this one nothing is."""
+def test_an_idle_mailbox_can_be_resynchronized_after_trimming() -> None:
+    """A client that has a mailbox's last MODSEQ can resynchronize after history is trimmed."""
     store = Store()
     made = command_pb2.CreateMailbox(account_id=ACCOUNT, name="quiet")
     quiet = store.run(command_pb2.Command(create_mailbox=made)).mailbox.mailbox
@@ -355,7 +363,7 @@ def test_who_knows_a_mailbox_misses_nothing_however_long_it_is_at_rest() -> None
 @settings(max_examples=100, deadline=None)
 @given(gaps=st.lists(st.integers(0, 3), min_size=1, max_size=40), data=st.data())
 def test_the_first_change_since_a_time_is_found(gaps: list[int], data: st.DataObject) -> None:
-    """As by reading all of them, whatever was trimmed."""
+    """The search for the first change since a time agrees with a full scan, even after trimming."""
     view, prefix, times = DictView(), prefix_of(ACCOUNT), list(accumulate(gaps))
     trimmed = data.draw(st.integers(0, len(times)))
     for modseq, time_ms in enumerate(times, 1):
@@ -370,9 +378,7 @@ def test_the_first_change_since_a_time_is_found(gaps: list[int], data: st.DataOb
 
 
 def test_a_page_ends_within_a_command() -> None:
-    """A command that changed more than a page holds is told in several, each at a place within it,
-    and every id once.
-    """
+    """A command with more changes than fit in a page is split, and each id is listed once."""
     store = Store()
     place = changes.Place(store.modseq)
     store.append(25, 1, 1)
@@ -389,9 +395,11 @@ def test_a_page_ends_within_a_command() -> None:
     assert place == changes.Place(store.modseq)
 
 
-def test_what_came_and_went_is_not_told() -> None:
-    """Created and destroyed within the answer is in no list, updated and destroyed is destroyed,
-    destroyed and brought back is updated; the thread goes with its messages.
+def test_successive_changes_are_reported_by_their_net_effect() -> None:
+    """The change feed reports the net effect of several changes to a message and its thread.
+
+    An object that was created and destroyed is omitted, and one that was destroyed and undeleted is
+    reported as updated.
     """
     store = Store()
     store.append(1, 1, 1)
@@ -412,8 +420,8 @@ def test_what_came_and_went_is_not_told() -> None:
     assert threads.members(store.view, ACCOUNT, old)[0].message == old
 
 
-def test_counts_alone_are_told_apart() -> None:
-    """only_counts: mail came, and nothing else of the mailboxes changed (updatedProperties)."""
+def test_counter_only_mailbox_changes_are_marked() -> None:
+    """`only_counts` is set if only a mailbox's counters changed (updatedProperties in JMAP)."""
     store = Store()
     place = changes.Place(store.modseq)
     store.append(1, 1, 1)
@@ -427,7 +435,7 @@ def test_counts_alone_are_told_apart() -> None:
 
 @pytest.mark.parametrize("gone", ["first", "middle", "all"])
 def test_a_gap_is_never_silent(gone: str) -> None:
-    """Where a change record is missing, at whichever place, the answer is STATE_TOO_OLD."""
+    """A missing change record anywhere in the requested range raises STATE_TOO_OLD."""
     store = Store()
     place = changes.Place(store.modseq)
     for _ in range(3):
@@ -437,7 +445,7 @@ def test_a_gap_is_never_silent(gone: str) -> None:
     for modseq in lost:
         del store.view.rows[keys.change(prefix_of(ACCOUNT), modseq)]
     store.view.apply(())
-    counts = (2, 100) if gone != "middle" else (100,)  # a page that ends before it is whole
+    counts = (2, 100) if gone != "middle" else (100,)  # A page that ends before the gap is valid.
     for count in counts:
         with pytest.raises(Refused) as refused:
             changes.changes(store.view, ACCOUNT, place, None, count)
@@ -445,7 +453,7 @@ def test_a_gap_is_never_silent(gone: str) -> None:
 
 
 def test_pages_of_a_mailbox_are_bounded() -> None:
-    """A page ends at the first MODSEQ that begins behind `count` changes, and never within one."""
+    """A page of mailbox changes ends at the first MODSEQ boundary after `count` changes."""
     store = Store()
     for size in (3, 1, 4, 1, 5):
         store.append(size, 1, 1)
@@ -460,8 +468,8 @@ def test_pages_of_a_mailbox_are_bounded() -> None:
     assert sizes == [4, 4, 6]
 
 
-def test_a_mailbox_costs_what_it_changed() -> None:
-    """Rows that are read do not grow with what other mailboxes changed, nor with its own size."""
+def test_listing_mailbox_changes_reads_only_changed_rows() -> None:
+    """The cost of listing a mailbox's changes depends on neither its size nor other mailboxes."""
     store = Store()
     store.run(
         command_pb2.Command(
@@ -499,9 +507,9 @@ def test_a_mailbox_costs_what_it_changed() -> None:
         ([10], [(1, 3), (5, 9)], []),
     ],
 )
-def test_vanished_uids_are_ranges_of_those_that_are_known(
+def test_vanished_uids_are_restricted_to_known_ranges(
     uids: list[int], known: list[tuple[int, int]], expected: list[tuple[int, int]]
 ) -> None:
-    """Packed, ascending, and none that the client did not ask about."""
+    """Vanished UIDs are reported as ascending ranges, limited to the client's known UIDs."""
     bounds = uid_sets.to_range_list(uid_sets.filter_by_ranges(uids, known))
     assert uid_sets.parse_range_list(bounds, len(expected)) == expected

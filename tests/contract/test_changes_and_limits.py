@@ -1,4 +1,4 @@
-"""Invariants 4, 5, 8 and 14, and what accounts and mailboxes refuse."""
+"""Tests of invariants 4, 5, 8 and 14, and of the validation of accounts and mailboxes."""
 
 import pytest
 
@@ -21,14 +21,14 @@ LONG = "x" * 256
 
 
 def state(mail: Driver, account: str) -> AccountSeen:
-    """An account that must be there."""
+    """Assert that an account exists, and return it."""
     seen = mail.account(account)
     assert isinstance(seen, AccountSeen)
     return seen
 
 
 def test_every_change_has_a_higher_modseq(mail: Driver, alice: str) -> None:
-    """MODSEQ rises by every change of the account and by nothing else: no gap, none unnamed."""
+    """Each change of an account raises its MODSEQ by one, and nothing else raises it."""
     mail.run(
         CreateMailbox(alice, "A"),
         Deliver(b"1", (To(alice),)),
@@ -42,7 +42,7 @@ def test_every_change_has_a_higher_modseq(mail: Driver, alice: str) -> None:
 
 
 def test_the_change_feed_rebuilds_the_account(mail: Driver, alice: str) -> None:
-    """Replaying the feed from nothing names exactly the mailboxes and messages that are there."""
+    """Replaying the change feed from the start yields exactly the existing objects."""
     mail.run(CreateMailbox(alice, "A"), *(Deliver(b"m", (To(alice),)) for _ in range(3)))
     mail.run(Append(alice, (Item(b"4", mailboxes=("2",)), Item(b"5"))))
     found = set()
@@ -58,14 +58,14 @@ def test_the_change_feed_rebuilds_the_account(mail: Driver, alice: str) -> None:
     }
 
 
-def test_highest_modseq_is_the_mailboxes_own(mail: Driver, alice: str) -> None:
-    """Mail in one mailbox does not raise the HIGHESTMODSEQ of another."""
+def test_highest_modseq_is_per_mailbox(mail: Driver, alice: str) -> None:
+    """A new message in one mailbox does not raise the HIGHESTMODSEQ of another mailbox."""
     mail.run(CreateMailbox(alice, "A"), Append(alice, (Item(b"x", mailboxes=("2",)),)))
     assert [box.highest_modseq for box in mail.mailboxes(alice)] == [1, 3]
 
 
 def test_quota_is_exact(mail: Driver) -> None:
-    """The last byte and the last message fit; one more is refused and uses nothing."""
+    """An account can use its quota exactly, and a message beyond it is rejected without effect."""
     mail.run(CreateAccount("small", quota_bytes=10, quota_messages=3))
     fits, over, rest, full = mail.run(
         Append("small", (Item(b"12345"), Item(b"1234"))),
@@ -82,14 +82,14 @@ def test_quota_is_exact(mail: Driver) -> None:
 
 
 def test_an_append_over_quota_counts_all_its_messages(mail: Driver) -> None:
-    """Messages that would fit one by one are refused together when their sum does not fit."""
+    """An append is rejected if its messages exceed the quota together, even if each one fits."""
     mail.run(CreateAccount("small", quota_bytes=10))
     assert mail.run(Append("small", (Item(b"12345"),) * 3)) == [Refusal("OVER_QUOTA")]
     assert state(mail, "small").used_bytes == 0
 
 
-def test_a_lower_quota_only_refuses_additions(mail: Driver, alice: str) -> None:
-    """A limit below what is used takes nothing away; without one mail comes in again."""
+def test_a_lower_quota_only_rejects_additions(mail: Driver, alice: str) -> None:
+    """A quota below the usage removes nothing, and delivery resumes when the quota is lifted."""
     mail.run(Deliver(b"12345", (To(alice),)), SetQuota(alice, quota_bytes=1))
     refused = mail.run(Deliver(b"1", (To(alice),)))
     assert refused == [Delivered((Refusal("OVER_QUOTA"),))]
@@ -100,16 +100,16 @@ def test_a_lower_quota_only_refuses_additions(mail: Driver, alice: str) -> None:
     assert isinstance(answer.each[0], Done)
 
 
-def test_refused_mail_refers_to_no_body(mail: Driver) -> None:
-    """A body that nobody took is referenced by nothing, so it can be collected."""
+def test_a_rejected_delivery_references_no_body(mail: Driver) -> None:
+    """The body of a delivery that all recipients rejected is unreferenced and inaccessible."""
     mail.run(CreateAccount("small", quota_bytes=1))
     mail.run(Deliver(b"too large", (To("small"), To("nobody"))))
     mail.audit()
     assert mail.fetch("small", "3-0") == Refusal("BLOB_NOT_FOUND")
 
 
-def test_no_account_reads_anothers_bytes(mail: Driver, alice: str) -> None:
-    """Another's blob is not found: not to fetch, and not to append by its name."""
+def test_no_account_can_read_the_blobs_of_another(mail: Driver, alice: str) -> None:
+    """An account can neither fetch nor append a blob that belongs to another account."""
     mail.run(CreateAccount("mallory"))
     (answer,) = mail.run(Append(alice, (Item(b"secret"),)))
     assert isinstance(answer, Done)
@@ -121,7 +121,7 @@ def test_no_account_reads_anothers_bytes(mail: Driver, alice: str) -> None:
 
 
 def test_accounts_with_similar_names_do_not_mix(mail: Driver) -> None:
-    """Ids that are prefixes of each other, or differ in case or in their bytes only, are others."""
+    """Account ids that share a prefix, or differ only in case or normalization, are distinct."""
     names = ["a", "aa", "A", "a\0", "ä", "a\u0308", "é" * 127]
     mail.run(*map(CreateAccount, names))
     mail.run(*(Deliver(name.encode(), (To(name),)) for name in names))
@@ -132,7 +132,7 @@ def test_accounts_with_similar_names_do_not_mix(mail: Driver) -> None:
 
 
 def test_a_condition_on_the_state_is_exact(mail: Driver, alice: str) -> None:
-    """if_in_state passes at exactly that state of that incarnation, else nothing is done."""
+    """A write with `if_in_state` succeeds only if the account is in exactly that state."""
     then = state(mail, alice).state
     first, second = mail.run(
         Append(alice, (Item(b"1"),), if_in_state=then),
@@ -144,7 +144,7 @@ def test_a_condition_on_the_state_is_exact(mail: Driver, alice: str) -> None:
 
 
 def test_an_account_exists_once(mail: Driver, alice: str) -> None:
-    """Creating it again is refused and takes nothing from it."""
+    """Creating an existing account is rejected and leaves its messages intact."""
     mail.run(Deliver(b"1", (To(alice),)))
     assert mail.run(CreateAccount(alice)) == [Refusal("ACCOUNT_EXISTS")]
     assert len(mail.messages(alice, "1")) == 1
@@ -152,13 +152,13 @@ def test_an_account_exists_once(mail: Driver, alice: str) -> None:
 
 @pytest.mark.parametrize("account", ["", "é" * 128])
 def test_an_account_id_is_1_to_255_bytes(mail: Driver, account: str) -> None:
-    """Ids that cannot be part of a key are refused by whatever names them."""
+    """Both writes and reads reject an empty or oversized account id."""
     assert mail.run(CreateAccount(account)) == [Refusal("BAD_FIELD")]
     assert mail.account(account) == Refusal("BAD_FIELD")
 
 
 def test_sibling_names_are_unique(mail: Driver, alice: str) -> None:
-    """The same name is refused beside, allowed below, and another in its bytes is another."""
+    """Mailbox names must be unique among siblings, and are compared byte for byte."""
     outcomes = mail.run(
         CreateMailbox(alice, "A"),
         CreateMailbox(alice, "A"),
@@ -173,13 +173,15 @@ def test_sibling_names_are_unique(mail: Driver, alice: str) -> None:
 @pytest.mark.parametrize(
     ("name", "reason"), [("", "BAD_FIELD"), (LONG, "BAD_FIELD"), ("a\tb", "BAD_FIELD")]
 )
-def test_names_that_are_refused(mail: Driver, alice: str, name: str, reason: str) -> None:
-    """Empty, too long, or with control characters."""
+def test_invalid_mailbox_names_are_rejected(
+    mail: Driver, alice: str, name: str, reason: str
+) -> None:
+    """A mailbox name that is empty, too long or has control characters is rejected."""
     assert mail.run(CreateMailbox(alice, name)) == [Refusal(reason)]
 
 
-def test_a_role_is_given_once(mail: Driver, alice: str) -> None:
-    """One mailbox has a role; the refused second leaves no name behind either."""
+def test_a_role_is_unique_in_an_account(mail: Driver, alice: str) -> None:
+    """A second mailbox with the same role is rejected, and its name stays available."""
     junk, other, again = mail.run(
         CreateMailbox(alice, "Junk", role=7),
         CreateMailbox(alice, "Spam", role=7),
@@ -191,7 +193,7 @@ def test_a_role_is_given_once(mail: Driver, alice: str) -> None:
 
 
 def test_mailboxes_nest_sixteen_deep(mail: Driver, alice: str) -> None:
-    """The seventeenth level is refused, as is a parent that is not there."""
+    """A mailbox at depth 17, or under a missing parent, is rejected."""
     parent = ""
     for level in range(16):
         (made,) = mail.run(CreateMailbox(alice, str(level), parent=parent))

@@ -1,4 +1,4 @@
-"""Invariants 3, 14 and 16 where a whole account goes, and one of its name comes again."""
+"""Tests of invariants 3, 14 and 16 when an account is deleted and created again."""
 
 import pytest
 
@@ -26,21 +26,21 @@ from mailbox_driver import (
 
 @pytest.fixture(autouse=True)
 def two(mail: Driver, alice: str) -> None:
-    """Two accounts that share a body, and one message more."""
+    """Create two accounts that share one body, and give the first account another message."""
     mail.at(START_MS)
     mail.run(CreateAccount("bob"), Deliver(b"shared", (To(alice), To("bob"))))
     mail.run(Append(alice, (Item(b"own"),)))
 
 
 def state_of(mail: Driver, account: str) -> AccountSeen:
-    """An account that must be there."""
+    """Assert that an account exists, and return it."""
     seen = mail.account(account)
     assert isinstance(seen, AccountSeen)
     return seen
 
 
-def test_an_account_with_mail_goes_by_force(mail: Driver, alice: str) -> None:
-    """Without force it is refused; then it is gone for every call, and others keep their mail."""
+def test_deleting_a_nonempty_account_requires_force(mail: Driver, alice: str) -> None:
+    """A nonempty account is deleted only with `force`, and other accounts keep shared bodies."""
     assert mail.run(DeleteAccount(alice)) == [Refusal("ACCOUNT_NOT_EMPTY")]
     before = state_of(mail, alice).state
     (gone,) = mail.run(DeleteAccount(alice, force=True))
@@ -54,8 +54,8 @@ def test_an_account_with_mail_goes_by_force(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_its_bytes_are_freed(mail: Driver, alice: str) -> None:
-    """Only what nobody else refers to, expunged messages included, after the grace time."""
+def test_the_bodies_of_a_deleted_account_are_freed(mail: Driver, alice: str) -> None:
+    """A deleted account's unshared bodies, even expunged ones, are freed after the grace period."""
     mail.run(Append(alice, (Item(b"expunged"),)), Expunge(alice, Which(("3",))))
     mail.run(DeleteAccount(alice, force=True))
     assert mail.body_count() == 3
@@ -65,9 +65,10 @@ def test_its_bytes_are_freed(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_a_new_account_begins_above_the_old(mail: Driver, alice: str) -> None:
-    """A later incarnation, higher UIDVALIDITYs, ids that were never given, and nothing of before;
-    also when all of it happens in one entry of the log, again and again.
+def test_a_recreated_account_starts_above_the_old_counters(mail: Driver, alice: str) -> None:
+    """A recreated account is empty and has a later incarnation, higher UIDVALIDITYs and new ids.
+
+    This holds even if it is deleted and created repeatedly within one log entry.
     """
     mail.run(*(CreateMailbox(alice, f"box {n}") for n in range(20)))
     states = [state_of(mail, alice).state]
@@ -92,8 +93,8 @@ def test_a_new_account_begins_above_the_old(mail: Driver, alice: str) -> None:
     assert mail.messages(alice, "1")[0].id == "5"
 
 
-def test_a_new_account_reads_nothing_of_the_old(mail: Driver, alice: str) -> None:
-    """Not a blob id from before, though the bytes are still there."""
+def test_a_recreated_account_cannot_read_old_data(mail: Driver, alice: str) -> None:
+    """A recreated account cannot use the old account's blobs, although they are still stored."""
     blob = mail.messages(alice, "1")[1].blob
     mail.run(DeleteAccount(alice, force=True), CreateAccount(alice))
     assert mail.fetch(alice, blob) == Refusal("BLOB_NOT_FOUND")
@@ -102,9 +103,11 @@ def test_a_new_account_reads_nothing_of_the_old(mail: Driver, alice: str) -> Non
     mail.audit()
 
 
-def test_a_large_account_is_gone_at_once(mail: Driver, alice: str) -> None:
-    """Its messages are cleared in steps; until then none of its name can be made, and who waits
-    can come again. Everything adds up after each step.
+def test_a_large_account_disappears_immediately(mail: Driver, alice: str) -> None:
+    """A large account disappears at once, although its messages are removed in steps.
+
+    Creating it again fails with a retryable error until then, and the state is consistent after
+    each step.
     """
     assert isinstance(mail, ApplyDriver)
     for _ in range(6):
@@ -124,7 +127,7 @@ def test_a_large_account_is_gone_at_once(mail: Driver, alice: str) -> None:
 
 
 def test_deleting_can_be_retried(mail: Driver, alice: str) -> None:
-    """The same request_id answers the same, also when an account of the name is there again."""
+    """A retried account deletion returns its first reply and spares a recreated account."""
     call = DeleteAccount(alice, force=True, request=request_id(1))
     (first,) = mail.run(call)
     (again,) = mail.run(call)
@@ -134,8 +137,8 @@ def test_deleting_can_be_retried(mail: Driver, alice: str) -> None:
     assert isinstance(mail.account(alice), AccountSeen)
 
 
-def test_old_work_does_not_touch_a_new_account(mail: Driver, alice: str) -> None:
-    """What was due in an earlier life of an account changes nothing in a later one."""
+def test_old_maintenance_tasks_do_not_affect_a_recreated_account(mail: Driver, alice: str) -> None:
+    """Maintenance tasks queued for a deleted account do not change its successor."""
     mail.run(Expunge(alice, Which(("1",))), DeleteAccount(alice, force=True))
     mail.run(CreateAccount(alice), Append(alice, (Item(b"new"),)))
     state = state_of(mail, alice)

@@ -1,4 +1,4 @@
-"""Invariant 17: replicas at the same index hold the same bytes."""
+"""Tests of invariant 17: replicas at the same log index store identical bytes."""
 
 import hashlib
 import os
@@ -31,7 +31,7 @@ SUPPORT = Path(__file__).parents[1] / "support"
 
 
 def scenario() -> str:
-    """A digest of every effect and reply of a busy hour."""
+    """Run a workload of many kinds of commands, and return a digest of the resulting rows."""
     mail = ApplyDriver()
     names = [f"user {number}" for number in range(7)]
     mail.run(*(CreateAccount(name, quota_messages=20) for name in names))
@@ -65,13 +65,13 @@ def scenario() -> str:
 
 
 def rows_of(mail: ApplyDriver) -> dict[bytes, bytes]:
-    """All that a store holds."""
+    """Return all rows of a driver's store."""
     assert isinstance(mail.view, DictView)
     return mail.view.rows
 
 
 def test_processes_agree_whatever_their_hash_seed() -> None:
-    """No effect depends on the order of a set or on anything else of one process."""
+    """Processes with different hash seeds reach identical state for the same commands."""
     code = "import test_determinism; print(test_determinism.scenario())"
     path = os.pathsep.join([str(Path(__file__).parent), str(SUPPORT), *sys.path])
     digests = {
@@ -87,8 +87,8 @@ def test_processes_agree_whatever_their_hash_seed() -> None:
     assert digests == {scenario()}
 
 
-def test_a_replica_that_replays_the_log_gets_there_too(mail: Driver) -> None:
-    """Applying the whole log again to an empty view gives the same rows; bodies are not needed."""
+def test_replaying_the_log_yields_the_same_state(mail: Driver) -> None:
+    """Replaying the log into an empty view, even without bodies, produces the same rows."""
     assert isinstance(mail, ApplyDriver)
     mail.run(CreateAccount("a"), CreateAccount("b"))
     mail.run(Deliver(b"x", (To("a"), To("b"))), Append("a", (Item(b"y"),)))

@@ -1,4 +1,4 @@
-"""Invariants 1, 2, 5 and 8 where messages go and come back."""
+"""Tests of invariants 1, 2, 5 and 8 for expunging and undeleting messages."""
 
 import pytest
 
@@ -27,12 +27,12 @@ from mailbox_driver import (
 
 INBOX, OTHER = "1", "2"
 ALL = ((1, 4_294_967_295),)
-WINDOW_MS = 7 * DAY_MS  # the default
+WINDOW_MS = 7 * DAY_MS  # The default undelete window.
 
 
 @pytest.fixture(autouse=True)
 def four(mail: Driver, alice: str) -> None:
-    """Four messages in the inbox, the second with a copy in another mailbox."""
+    """Put four messages into the INBOX, and link the second into another mailbox."""
     mail.at(START_MS)
     mail.run(
         CreateMailbox(alice, "Other"),
@@ -42,25 +42,25 @@ def four(mail: Driver, alice: str) -> None:
 
 
 def done(outcome: object) -> Done:
-    """What must not have been refused."""
+    """Assert that a call succeeded, and return its outcome."""
     assert isinstance(outcome, Done), outcome
     return outcome
 
 
 def used(mail: Driver) -> tuple[int, int]:
-    """Bytes and messages that the quota counts."""
+    """Return the number of bytes and messages that count against alice's quota."""
     seen = mail.account("alice")
     assert isinstance(seen, AccountSeen)
     return seen.used_bytes, seen.used_messages
 
 
 def ids(mail: Driver, box: str) -> list[str]:
-    """What a mailbox lists."""
+    """Return the ids of the messages in one of alice's mailboxes."""
     return [message.id for message in mail.messages("alice", box)]
 
 
-def test_expunge_by_uid_is_of_one_mailbox(mail: Driver, alice: str) -> None:
-    """A message that is elsewhere too lives on there; others are destroyed and use no quota."""
+def test_expunge_by_uid_affects_one_mailbox(mail: Driver, alice: str) -> None:
+    """An expunge by UID keeps a message that is also in another mailbox and destroys the rest."""
     gone = done(mail.run(Expunge(alice, Which(mailbox=INBOX, uids=((1, 2), (4, 9)))))[0])
     assert (gone.destroyed, gone.vanished) == (("1", "4"), ((1, 2), (4, 4)))
     assert (ids(mail, INBOX), ids(mail, OTHER)) == (["3"], ["2"])
@@ -68,16 +68,16 @@ def test_expunge_by_uid_is_of_one_mailbox(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_expunge_by_id_is_of_all_mailboxes(mail: Driver, alice: str) -> None:
-    """Ids that name nothing are told."""
+def test_expunge_by_id_affects_all_mailboxes(mail: Driver, alice: str) -> None:
+    """An expunge by id removes a message from all its mailboxes and reports unknown ids."""
     gone = done(mail.run(Expunge(alice, Which(("2", "77"))))[0])
     assert (gone.destroyed, gone.missing) == (("2",), ("77",))
     assert (ids(mail, INBOX), ids(mail, OTHER)) == (["1", "3", "4"], [])
     mail.audit()
 
 
-def test_only_what_is_marked_goes(mail: Driver, alice: str) -> None:
-    """only_deleted takes those with the flag Deleted in this very mailbox (RFC 9051, 6.4.9)."""
+def test_only_deleted_expunges_flagged_messages(mail: Driver, alice: str) -> None:
+    """`only_deleted` expunges the messages flagged Deleted in that mailbox (RFC 9051, 6.4.9)."""
     mail.run(ModifyKeywords(alice, Which(mailbox=INBOX, uids=((2, 3),)), deleted=True))
     (there,) = mail.run(Expunge(alice, Which(mailbox=OTHER, uids=ALL), only_deleted=True))
     assert done(there).vanished == ()
@@ -88,8 +88,8 @@ def test_only_what_is_marked_goes(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_uids_are_never_given_again(mail: Driver, alice: str) -> None:
-    """Not after expunging the last, not after emptying the mailbox, not by undeletion."""
+def test_uids_are_never_reused(mail: Driver, alice: str) -> None:
+    """A UID is not reused after an expunge, after emptying the mailbox, or by an undelete."""
     mail.run(Expunge(alice, Which(("4",))), Append(alice, (Item(b"five"),)))
     assert mail.uids(alice, INBOX) == [(1, 3), (5, 5)]
     mail.run(Expunge(alice, Which(mailbox=INBOX, uids=ALL)))
@@ -99,8 +99,8 @@ def test_uids_are_never_given_again(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_uidnext_stays_where_mail_goes(mail: Driver, alice: str) -> None:
-    """Expunging, moving out and flagging leave UIDNEXT alone."""
+def test_removing_messages_does_not_change_uidnext(mail: Driver, alice: str) -> None:
+    """Expunging, moving out and flagging messages do not change a mailbox's UIDNEXT."""
     mail.run(
         Expunge(alice, Which(("4",))),
         Move(alice, Which(("3",)), OTHER, source=INBOX),
@@ -110,7 +110,7 @@ def test_uidnext_stays_where_mail_goes(mail: Driver, alice: str) -> None:
 
 
 def test_expunge_raises_highest_modseq(mail: Driver, alice: str) -> None:
-    """A mailbox that only lost messages has changed (RFC 7162 section 3.1.2.1); another has not."""
+    """An expunge raises only the affected mailbox's HIGHESTMODSEQ (RFC 7162 section 3.1.2.1)."""
     before = [box.highest_modseq for box in mail.mailboxes(alice)]
     state = done(mail.run(Expunge(alice, Which(("1",))))[0]).state
     after = [box.highest_modseq for box in mail.mailboxes(alice)]
@@ -122,7 +122,7 @@ def test_expunge_raises_highest_modseq(mail: Driver, alice: str) -> None:
 
 
 def test_undelete_restores_the_message(mail: Driver, alice: str) -> None:
-    """Under its id, with its bytes, thread and keywords, where it was, under new UIDs."""
+    """An undeleted message keeps its id, content, thread, keywords and mailboxes, with new UIDs."""
     before = mail.messages(alice, INBOX)[1]
     mail.run(Expunge(alice, Which(("2",))))
     assert used(mail) == (15, 3)
@@ -141,7 +141,7 @@ def test_undelete_restores_the_message(mail: Driver, alice: str) -> None:
 
 
 def test_undelete_by_time_and_mailbox(mail: Driver, alice: str) -> None:
-    """The newest first, only what was in that mailbox, only since then; elsewhere if asked."""
+    """An undelete by time and mailbox restores only matching messages, newest first."""
     mail.run(Expunge(alice, Which(("1",))))
     mail.at(START_MS + 1000)
     mail.run(Expunge(alice, Which(("2", "3"))))
@@ -153,8 +153,8 @@ def test_undelete_by_time_and_mailbox(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_undelete_into_a_mailbox_that_is_gone(mail: Driver, alice: str) -> None:
-    """What was in a mailbox that was deleted comes back into the INBOX."""
+def test_undelete_from_a_deleted_mailbox_uses_the_inbox(mail: Driver, alice: str) -> None:
+    """A message whose mailbox was deleted is restored to the INBOX."""
     mail.run(Move(alice, Which(("4",)), OTHER, source=INBOX))
     mail.run(DeleteMailbox(alice, OTHER, force=True))
     assert ids(mail, INBOX) == ["1", "2", "3"]
@@ -164,7 +164,7 @@ def test_undelete_into_a_mailbox_that_is_gone(mail: Driver, alice: str) -> None:
 
 
 def test_undelete_needs_quota(mail: Driver, alice: str) -> None:
-    """What is expunged uses none; bringing it back does, or is refused as a whole."""
+    """An undelete that would exceed the quota is rejected entirely."""
     mail.run(Expunge(alice, Which(("1", "3"))), SetQuota(alice, quota_bytes=19))
     assert mail.run(Undelete(alice, ("1", "3"))) == [Refusal("OVER_QUOTA")]
     assert used(mail) == (10, 2)
@@ -173,7 +173,7 @@ def test_undelete_needs_quota(mail: Driver, alice: str) -> None:
 
 
 def test_the_undelete_window_ends(mail: Driver, alice: str) -> None:
-    """A moment before it comes back; at its end it does not, whether it was cleared away or not."""
+    """A message can be undeleted until its window ends, and not afterwards even if unpurged."""
     mail.run(Expunge(alice, Which(("1", "3"))))
     mail.at(START_MS + WINDOW_MS - 1)
     assert done(mail.run(Undelete(alice, ("1",)))[0]).restored == ("1",)
@@ -183,8 +183,8 @@ def test_the_undelete_window_ends(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_what_cannot_come_back_is_freed(mail: Driver, alice: str) -> None:
-    """Some time after the window nothing is left of it, bytes included; the rest is all there."""
+def test_expired_messages_are_purged(mail: Driver, alice: str) -> None:
+    """After the undelete window, an expunged message and its body are removed from storage."""
     mail.run(Expunge(alice, Which(("1", "3"))))
     assert mail.work() == 0
     mail.at(START_MS + WINDOW_MS + DAY_MS)
@@ -197,8 +197,8 @@ def test_what_cannot_come_back_is_freed(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_a_mailbox_may_keep_nothing(mail: Driver, alice: str) -> None:
-    """With a window of 0 an expunged message is gone at once; the longest of its windows counts."""
+def test_an_undelete_window_of_zero_keeps_nothing(mail: Driver, alice: str) -> None:
+    """A zero undelete window purges a message at once, unless another of its mailboxes has one."""
     mail.run(UpdateMailbox(alice, INBOX, rule=Rule(undelete_window_ms=0)))
     mail.run(Expunge(alice, Which(("1", "2"))))
     outcome = done(mail.run(Undelete(alice, ("1", "2")))[0])
@@ -206,8 +206,8 @@ def test_a_mailbox_may_keep_nothing(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_what_is_kept_is_bounded_by_the_quota(mail: Driver) -> None:
-    """An account cannot keep more than its quota by expunging again and again."""
+def test_recoverable_messages_are_bounded_by_the_quota(mail: Driver) -> None:
+    """The expunged messages that an account keeps for undeletion never exceed its quota."""
     mail.run(CreateAccount("small", quota_bytes=10))
     for number in range(5):
         mail.run(Append("small", (Item(b"12345"),)), Expunge("small", Which((str(number + 1),))))
@@ -215,16 +215,16 @@ def test_what_is_kept_is_bounded_by_the_quota(mail: Driver) -> None:
     mail.audit()
 
 
-def test_an_undeleted_message_is_told_as_created(mail: Driver, alice: str) -> None:
-    """The change feed shows it going and coming: no client is left without it."""
+def test_an_undeleted_message_is_reported_as_created(mail: Driver, alice: str) -> None:
+    """The change feed records an expunge as destroyed and the following undelete as created."""
     mail.run(Expunge(alice, Which(("1",))), Undelete(alice, ("1",)))
     gone, back = mail.changes(alice)[-2:]
     assert ("message", "destroyed", "1") in gone.changes
     assert ("message", "created", "1") in back.changes
 
 
-def test_expunging_goes_in_steps(mail: Driver, alice: str) -> None:
-    """A large mailbox is emptied a thousand at a time, each command saying where to go on."""
+def test_expunging_proceeds_in_batches(mail: Driver, alice: str) -> None:
+    """One command expunges at most 1,000 messages and returns the UID at which to continue."""
     for _ in range(5):
         mail.run(Append(alice, tuple(Item(b"x") for _ in range(240))))
     everything = Expunge(alice, Which(mailbox=INBOX, uids=ALL))

@@ -1,4 +1,4 @@
-"""Invariants 6, 7 and 9: keywords and the flag Deleted, and what is counted of them."""
+"""Tests of invariants 6, 7 and 9: keywords, the Deleted flag, and their counters."""
 
 import pytest
 
@@ -21,24 +21,24 @@ INBOX = "1"
 
 
 def done(outcome: object) -> Done:
-    """What must not have been refused."""
+    """Assert that a call succeeded, and return its outcome."""
     assert isinstance(outcome, Done), outcome
     return outcome
 
 
 def fill(mail: Driver, alice: str, count: int = 3, **item: object) -> list[MessageSeen]:
-    """Messages in the inbox."""
+    """Append `count` messages to the INBOX, and return all its messages."""
     mail.run(Append(alice, tuple(Item(b"%d" % n, **item) for n in range(count))))  # type: ignore[arg-type]
     return list(mail.messages(alice, INBOX))
 
 
 def words(mail: Driver, alice: str) -> list[tuple[str, ...]]:
-    """The keywords of each message of the inbox."""
+    """Return the keywords of each message in the INBOX."""
     return [message.keywords for message in mail.messages(alice, INBOX)]
 
 
 def test_concurrent_additions_leave_both(mail: Driver, alice: str) -> None:
-    """+A and +B on one message, in one batch and without knowing of each other, leave both."""
+    """Independent keyword additions to one message in the same batch all take effect."""
     fill(mail, alice, 1)
     mail.run(
         ModifyKeywords(alice, Which(("1",)), add=("A",)),
@@ -50,7 +50,7 @@ def test_concurrent_additions_leave_both(mail: Driver, alice: str) -> None:
 
 
 def test_a_conditional_change_touches_exactly_the_unmodified(mail: Driver, alice: str) -> None:
-    """Messages that changed since are left alone and named; the others are changed all the same."""
+    """A change with `unchanged_since` skips and reports modified messages, and changes the rest."""
     known = fill(mail, alice)[0].modseq
     mail.run(ModifyKeywords(alice, Which(("2",)), add=("late",)))
     outcome = done(
@@ -76,8 +76,8 @@ def test_zero_is_a_value_of_unchanged_since(mail: Driver, alice: str) -> None:
     assert mail.account(alice) == before
 
 
-def test_the_condition_by_uid_is_of_the_mailbox(mail: Driver, alice: str) -> None:
-    """What another mailbox marks as deleted is no change here: only by id does it count."""
+def test_unchanged_since_by_uid_uses_the_mailbox_modseq(mail: Driver, alice: str) -> None:
+    """A Deleted flag set in another mailbox fails `unchanged_since` by id, but not by UID."""
     mail.run(CreateMailbox(alice, "A"), Append(alice, (Item(b"x", mailboxes=(INBOX, "2")),)))
     known = mail.messages(alice, INBOX)[0].modseq
     mail.run(UpdateMemberships(alice, Which(("1",)), deleted=(("2", True),)))
@@ -88,8 +88,8 @@ def test_the_condition_by_uid_is_of_the_mailbox(mail: Driver, alice: str) -> Non
     assert done(here).modified == ()
 
 
-def test_deleted_is_of_one_mailbox(mail: Driver, alice: str) -> None:
-    """The flag Deleted in one mailbox says nothing of another, and is counted in its own."""
+def test_the_deleted_flag_is_per_mailbox(mail: Driver, alice: str) -> None:
+    """The Deleted flag is set and counted in one mailbox only."""
     mail.run(CreateMailbox(alice, "A"), Append(alice, (Item(b"x", mailboxes=(INBOX, "2")),)))
     mail.run(ModifyKeywords(alice, Which(mailbox=INBOX, uids=((1, 1),)), deleted=True))
     assert [box.deleted for box in mail.mailboxes(alice)] == [1, 0]
@@ -101,7 +101,7 @@ def test_deleted_is_of_one_mailbox(mail: Driver, alice: str) -> None:
 
 
 def test_keywords_show_in_every_mailbox(mail: Driver, alice: str) -> None:
-    """A keyword set in one mailbox is the message's: each of its mailboxes shows and counts it."""
+    """A keyword belongs to the message, so all its mailboxes show and count it."""
     mail.run(CreateMailbox(alice, "A"), Append(alice, (Item(b"x", mailboxes=(INBOX, "2")),)))
     mail.run(ModifyKeywords(alice, Which(mailbox="2", uids=((1, 1),)), add=("$Seen", "Work")))
     for box in mail.mailboxes(alice):
@@ -112,7 +112,7 @@ def test_keywords_show_in_every_mailbox(mail: Driver, alice: str) -> None:
 
 
 def test_unseen_is_exact(mail: Driver, alice: str) -> None:
-    """Setting $seen twice, taking it away, replacing all: the counters equal a scan each time."""
+    """The unseen counter equals a full scan after adding, removing and replacing keywords."""
     fill(mail, alice)
     calls = [
         ModifyKeywords(alice, Which(("1", "2")), add=("$seen",)),
@@ -129,8 +129,8 @@ def test_unseen_is_exact(mail: Driver, alice: str) -> None:
     assert counts == [1, 0, 1, 2, 3]
 
 
-def test_what_is_so_already_is_no_change(mail: Driver, alice: str) -> None:
-    """A message that is as asked is told, keeps its MODSEQ, and the account stays at its state."""
+def test_a_redundant_change_keeps_the_modseq(mail: Driver, alice: str) -> None:
+    """Adding a keyword that a message already has changes neither its MODSEQ nor the account."""
     (message,) = fill(mail, alice, 1, keywords=("a",))
     before = mail.account(alice)
     outcome = done(mail.run(ModifyKeywords(alice, Which(("1",)), add=("A",)))[0])
@@ -138,8 +138,8 @@ def test_what_is_so_already_is_no_change(mail: Driver, alice: str) -> None:
     assert mail.account(alice) == before
 
 
-def test_what_is_not_there_is_named(mail: Driver, alice: str) -> None:
-    """Ids that name nothing are told; UIDs that name nothing are passed over (RFC 9051, 6.4.9)."""
+def test_missing_ids_are_reported_and_missing_uids_ignored(mail: Driver, alice: str) -> None:
+    """Unknown message ids are reported, and unknown UIDs are ignored (RFC 9051 section 6.4.9)."""
     fill(mail, alice, 1)
     (by_id,) = mail.run(ModifyKeywords(alice, Which(("9", "1")), add=("x",)))
     assert (done(by_id).missing, len(done(by_id).changed)) == (("9",), 1)
@@ -148,7 +148,7 @@ def test_what_is_not_there_is_named(mail: Driver, alice: str) -> None:
 
 
 def test_a_long_set_of_uids_is_done_in_steps(mail: Driver, alice: str) -> None:
-    """The first 1,000 are changed; the reply says from which UID to go on, and that ends it."""
+    """One command changes at most 1,000 messages and returns the UID at which to continue."""
     for _ in range(6):
         mail.run(Append(alice, tuple(Item(b"x") for _ in range(200))))
     everything = Which(mailbox=INBOX, uids=((1, FOREVER),))
@@ -180,10 +180,10 @@ def test_a_long_set_of_uids_is_done_in_steps(mail: Driver, alice: str) -> None:
         ),
     ],
 )
-def test_refusals_change_nothing(
+def test_rejected_keyword_changes_have_no_effect(
     mail: Driver, alice: str, call: ModifyKeywords, reason: str
 ) -> None:
-    """Each has its reason, and leaves message and account as they were."""
+    """An invalid keyword change fails with the right reason and leaves the account unchanged."""
     fill(mail, alice, 2, keywords=("old",))
     before = (mail.account(alice), mail.messages(alice, INBOX))
     assert mail.run(call) == [Refusal(reason)]

@@ -1,4 +1,4 @@
-"""Invariants 3 and 13: renaming, nesting and deleting mailboxes."""
+"""Tests of invariants 3 and 13: renaming, nesting and deleting mailboxes."""
 
 import pytest
 
@@ -34,7 +34,7 @@ JUNK, TRASH = 7, 9
 
 @pytest.fixture(autouse=True)
 def tree(mail: Driver, alice: str) -> None:
-    """A, with B in it, with C in that."""
+    """Create the nested mailboxes A, A/B and A/B/C."""
     mail.run(
         CreateMailbox(alice, "A"),
         CreateMailbox(alice, "B", parent=A),
@@ -43,30 +43,30 @@ def tree(mail: Driver, alice: str) -> None:
 
 
 def done(outcome: object) -> Done:
-    """What must not have been refused."""
+    """Assert that a call succeeded, and return its outcome."""
     assert isinstance(outcome, Done), outcome
     return outcome
 
 
 def at_path(mail: Driver, *names: str) -> str:
-    """The id of the mailbox at a path, or nothing."""
+    """Return the id of the mailbox at a path, or an empty string if there is none."""
     assert isinstance(mail, ApplyDriver)
     found = mailbox_at(mail.view, "alice", names)
     return "" if found is None else str(found.mailbox)
 
 
 def fill(mail: Driver, alice: str, box: str, count: int) -> None:
-    """Messages in a mailbox."""
+    """Append `count` messages to a mailbox."""
     for start in range(0, count, 200):
         items = tuple(Item(b"x", mailboxes=(box,)) for _ in range(min(200, count - start)))
         done(mail.run(Append(alice, items))[0])
 
 
-# ---- renaming
+# ---- Renaming ------------------------------------------------------------------------------------
 
 
 def test_renaming_a_parent_renames_the_children(mail: Driver, alice: str) -> None:
-    """In one step: every path below is the new one, and none is the old one."""
+    """Renaming a mailbox atomically changes the paths of all its descendants."""
     fill(mail, alice, C, 1)
     before = {box.id: (box.uid_validity, box.uid_next) for box in mail.mailboxes(alice)}
     done(mail.run(UpdateMailbox(alice, A, name="Z"))[0])
@@ -77,7 +77,7 @@ def test_renaming_a_parent_renames_the_children(mail: Driver, alice: str) -> Non
 
 
 def test_a_mailbox_moves_with_its_children(mail: Driver, alice: str) -> None:
-    """Below another parent or to the top, ids and UIDs as they were."""
+    """A mailbox that is moved to another parent or to the top level keeps its children."""
     done(mail.run(UpdateMailbox(alice, B, parent=INBOX, name="b"))[0])
     assert at_path(mail, "INBOX", "b", "C") == C
     done(mail.run(UpdateMailbox(alice, C, parent=""))[0])
@@ -87,14 +87,14 @@ def test_a_mailbox_moves_with_its_children(mail: Driver, alice: str) -> None:
 
 @pytest.mark.parametrize("parent", [A, B, C])
 def test_no_mailbox_is_below_itself(mail: Driver, alice: str, parent: str) -> None:
-    """Neither itself nor one below becomes its parent."""
+    """A mailbox cannot be moved under itself or under one of its descendants."""
     before = mail.mailboxes(alice)
     assert mail.run(UpdateMailbox(alice, A, parent=parent)) == [Refusal("BAD_FIELD")]
     assert mail.mailboxes(alice) == before
 
 
 def test_a_moved_tree_is_not_too_deep(mail: Driver, alice: str) -> None:
-    """Sixteen levels are the limit for the deepest of what moves."""
+    """A move is rejected if any descendant of the mailbox would be deeper than 16 levels."""
     parent = ""
     for level in range(14):
         parent = done(mail.run(CreateMailbox(alice, f"d{level}", parent=parent))[0]).mailbox
@@ -103,8 +103,8 @@ def test_a_moved_tree_is_not_too_deep(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_a_rename_over_a_sibling_is_refused(mail: Driver, alice: str) -> None:
-    """Names of siblings differ, by renaming and by moving; to its own name nothing is refused."""
+def test_a_rename_to_a_sibling_name_is_rejected(mail: Driver, alice: str) -> None:
+    """A rename or move that duplicates a sibling's name is rejected; keeping the name is not."""
     mail.run(CreateMailbox(alice, "B"))
     before = mail.mailboxes(alice)
     assert mail.run(UpdateMailbox(alice, A, name="B")) == [Refusal("MAILBOX_EXISTS")]
@@ -114,8 +114,8 @@ def test_a_rename_over_a_sibling_is_refused(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_a_role_can_be_given_and_taken(mail: Driver, alice: str) -> None:
-    """One mailbox has it; once it is free another may; the INBOX keeps its own."""
+def test_a_role_can_be_reassigned(mail: Driver, alice: str) -> None:
+    """A role can be assigned only while no other mailbox has it, and the INBOX keeps its role."""
     done(mail.run(UpdateMailbox(alice, A, role=JUNK))[0])
     assert mail.run(UpdateMailbox(alice, B, role=JUNK)) == [Refusal("MAILBOX_ROLE_EXISTS")]
     done(mail.run(UpdateMailbox(alice, A, role=TRASH))[0])
@@ -126,7 +126,7 @@ def test_a_role_can_be_given_and_taken(mail: Driver, alice: str) -> None:
 
 
 def test_an_etag_guards_a_rename(mail: Driver, alice: str) -> None:
-    """Mail does not change it, another change of the mailbox does."""
+    """A mailbox's etag is invalidated by an update of the mailbox, but not by new messages."""
     seen = mail.account(alice)
     assert isinstance(seen, AccountSeen)
     known = State(seen.state.incarnation, mail.mailboxes(alice)[1].object_modseq)
@@ -137,19 +137,19 @@ def test_an_etag_guards_a_rename(mail: Driver, alice: str) -> None:
     assert at_path(mail, "A1") == A
 
 
-def test_a_rename_is_no_change_of_mail(mail: Driver, alice: str) -> None:
-    """HIGHESTMODSEQ stays, as no message changed; the change feed tells of the mailbox."""
+def test_a_mailbox_update_keeps_highest_modseq(mail: Driver, alice: str) -> None:
+    """Updating a mailbox's properties appears in the change feed but keeps its HIGHESTMODSEQ."""
     before = mail.mailboxes(alice)[1].highest_modseq
     done(mail.run(UpdateMailbox(alice, A, subscribed=True))[0])
     assert mail.mailboxes(alice)[1].highest_modseq == before
     assert mail.changes(alice)[-1].changes == (("mailbox", "updated", A),)
 
 
-# ---- deleting
+# ---- Deleting ------------------------------------------------------------------------------------
 
 
-def test_only_an_empty_mailbox_goes_without_force(mail: Driver, alice: str) -> None:
-    """With messages it needs force, with children it is refused always, the INBOX too."""
+def test_only_an_empty_mailbox_is_deleted_without_force(mail: Driver, alice: str) -> None:
+    """Deleting a nonempty mailbox requires `force`; a parent or the INBOX is never deleted."""
     fill(mail, alice, C, 1)
     for call, reason in (
         (DeleteMailbox(alice, C), "MAILBOX_NOT_EMPTY"),
@@ -164,8 +164,8 @@ def test_only_an_empty_mailbox_goes_without_force(mail: Driver, alice: str) -> N
     mail.audit()
 
 
-def test_a_recreated_mailbox_is_another_one(mail: Driver, alice: str) -> None:
-    """Delete and create again, or rename over the freed name: new id and UIDVALIDITY."""
+def test_a_recreated_mailbox_has_a_new_identity(mail: Driver, alice: str) -> None:
+    """A mailbox that is deleted and created again gets a new id and a higher UIDVALIDITY."""
     given = [box.uid_validity for box in mail.mailboxes(alice)]
     for _ in range(3):
         old = at_path(mail, "A", "B", "C")
@@ -179,7 +179,7 @@ def test_a_recreated_mailbox_is_another_one(mail: Driver, alice: str) -> None:
 
 
 def test_messages_elsewhere_outlive_a_mailbox(mail: Driver, alice: str) -> None:
-    """Only its memberships go; what was nowhere else is expunged, and can be brought back."""
+    """Deleting a mailbox expunges, recoverably, only the messages that are in no other mailbox."""
     fill(mail, alice, C, 2)
     mail.run(Copy(alice, Which(("1",)), A), DeleteMailbox(alice, C, force=True))
     assert [(m.id, m.mailboxes) for m in mail.messages(alice, A)] == [("1", (A,))]
@@ -188,9 +188,10 @@ def test_messages_elsewhere_outlive_a_mailbox(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_a_large_mailbox_is_gone_at_once(mail: Driver, alice: str) -> None:
-    """Whatever is left to clear, nobody sees the mailbox, or a message that was only in it; its
-    name is free. The work goes on in steps, and everything adds up after each.
+def test_a_large_mailbox_disappears_immediately(mail: Driver, alice: str) -> None:
+    """A large mailbox and its messages disappear at once, although they are removed in steps.
+
+    The name can be reused immediately, and the state is consistent after each step.
     """
     assert isinstance(mail, ApplyDriver)
     fill(mail, alice, C, 2500)
@@ -215,9 +216,7 @@ def test_a_large_mailbox_is_gone_at_once(mail: Driver, alice: str) -> None:
 
 
 def test_changes_while_a_mailbox_is_cleared(mail: Driver, alice: str) -> None:
-    """What is still to be cleared does not exist for flags, moves and expunges; what is elsewhere
-    too is changed there, as if the mailbox had been empty.
-    """
+    """While a deleted mailbox is being emptied, commands behave as if that had finished."""
     assert isinstance(mail, ApplyDriver)
     fill(mail, alice, C, 1500)
     both = ("1400", "1401", "1402")
@@ -236,8 +235,8 @@ def test_changes_while_a_mailbox_is_cleared(mail: Driver, alice: str) -> None:
     assert [m.id for box in (INBOX, A) for m in mail.messages(alice, box)] == ["1401", "1400"]
 
 
-def test_a_deleted_mailbox_says_so_in_the_feed(mail: Driver, alice: str) -> None:
-    """The mailbox and what was only in it are told as destroyed, the rest as updated."""
+def test_a_mailbox_deletion_appears_in_the_change_feed(mail: Driver, alice: str) -> None:
+    """A deleted mailbox and its exclusive messages are reported as destroyed, others as updated."""
     fill(mail, alice, C, 2)
     mail.run(Copy(alice, Which(("1",)), A), DeleteMailbox(alice, C, force=True))
     assert set(mail.changes(alice)[-1].changes) == {
@@ -248,7 +247,7 @@ def test_a_deleted_mailbox_says_so_in_the_feed(mail: Driver, alice: str) -> None
 
 
 def test_every_mailbox_call_can_be_retried(mail: Driver, alice: str) -> None:
-    """By its request_id each answers as the first time, and does nothing more."""
+    """A retried mailbox command returns its first reply and has no further effect."""
     calls: list[Call] = [
         UpdateMailbox(alice, A, name="New", request=request_id(1)),
         DeleteMailbox(alice, C, request=request_id(2)),

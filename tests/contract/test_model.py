@@ -1,4 +1,4 @@
-"""Random batches against a model of a few dicts: the model is what mailraft promises, in small."""
+"""Compares the store with a simple in-memory model under random batches of calls."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from mailbox_driver import (
 )
 from upload_model import PART_MIN_BYTES
 
-# What is there comes often, so that most calls do something.
+# Existing objects are drawn more often, so that most calls succeed.
 ACCOUNTS = st.sampled_from(["ann"] * 8 + ["bob", "nobody"])
 BOX = st.sampled_from(["1", "2", "3"] * 3 + ["4", "9"])
 BOXES = st.lists(BOX, max_size=3).map(tuple)
@@ -60,7 +60,7 @@ SINCE = st.one_of(st.none(), st.integers(0, 9))
 ITEMS = st.lists(
     st.builds(Item, raw=RAW, mailboxes=BOXES, keywords=WORDS), min_size=1, max_size=3
 ).map(tuple)
-LARGE = bytes(PART_MIN_BYTES) + b"tail"  # the least that is of two parts
+LARGE = bytes(PART_MIN_BYTES) + b"tail"  # Just large enough to need two parts.
 UPLOADED = st.sampled_from([LARGE, LARGE, b"up", b"other"])
 UPLOADS = st.integers(41, 44).map(request_id)
 PARTS = st.sampled_from(
@@ -78,7 +78,7 @@ TOGETHER_MAX = 4
 
 
 class MailMachine(RuleBasedStateMachine):
-    """Calls gather until they are sent together; then the model carries them out one by one."""
+    """A Hypothesis state machine that sends calls in batches and checks each against the model."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -88,18 +88,18 @@ class MailMachine(RuleBasedStateMachine):
         self.remembered: dict[tuple[bytes, str], tuple[object, Outcome]] = {}
         self.contents: dict[tuple[str, int, int], tuple[str, bytes]] = {}
         self.uid_next: dict[tuple[str, int], int] = {}
-        self.uploaded: list[str] = []  # every blob that an upload ever became
+        self.uploaded: list[str] = []  # Every blob id that an upload has produced.
         self.mail.at(START_MS)
 
     def make(self) -> Driver:
-        """The store under test."""
+        """Create the driver for the store under test."""
         return ApplyDriver()
 
     @initialize(
         items=st.lists(st.builds(Item, RAW, mailboxes=BOXES, keywords=GOOD_WORDS), max_size=6)
     )
     def begin(self, items: list[Item]) -> None:
-        """Some mail to begin with."""
+        """Create an initial account with some mailboxes and messages."""
         self.call(CreateAccount("ann"))
         self.call(CreateMailbox("ann", "A"))
         self.call(CreateMailbox("ann", "B", parent="2"))
@@ -109,12 +109,12 @@ class MailMachine(RuleBasedStateMachine):
         self.send(0)
 
     def call(self, call: Call) -> None:
-        """Once some have gathered they are sent."""
+        """Queue a call, and send the batch when it is full."""
         self.pending.append(call)
         if len(self.pending) >= TOGETHER_MAX:
             self.send(0)
 
-    # ---- calls
+    # ---- Rules that queue calls ------------------------------------------------------------------
 
     @rule(account=ACCOUNTS, quota=st.sampled_from([0, 20, 60]), request=REQUESTS)
     def create(self, account: str, quota: int, request: bytes) -> None:
@@ -262,11 +262,11 @@ class MailMachine(RuleBasedStateMachine):
         if self.pending:
             self.call(self.pending[again % len(self.pending)])
 
-    # ---- carrying them out
+    # ---- Executing the calls ---------------------------------------------------------------------
 
     @rule(hours=st.sampled_from([0, 0, 1, 60]))
     def send(self, hours: int) -> None:
-        """Sometimes late: then what is due was done before."""
+        """Advance the clock by `hours`, run any due maintenance, then send and check the batch."""
         calls, self.pending = self.pending, []
         self.model.now_ms += hours * DAY_MS // 24
         self.mail.at(self.model.now_ms)
@@ -299,7 +299,8 @@ class MailMachine(RuleBasedStateMachine):
         call: Call,
         to: To | None = None,
     ) -> None:
-        if isinstance(call, _OF_UPLOADS):  # what is there is their memory
+        # Uploads are idempotent through their own state, not through stored replies.
+        if isinstance(call, _OF_UPLOADS):
             request = b""
         known = self.remembered.get((request, account)) if request else None
         if known is not None:
@@ -327,7 +328,7 @@ class MailMachine(RuleBasedStateMachine):
             self.model.accounts[account].uploads.composed(call.request, outcome.blob)
             self.uploaded.append(outcome.blob)
 
-    # ---- what must be so
+    # ---- Invariants ------------------------------------------------------------------------------
 
     @invariant()
     def the_store_is_as_the_model(self) -> None:
@@ -374,7 +375,7 @@ class MailMachine(RuleBasedStateMachine):
             )
             for mail in mails
         ]
-        # Invariants 1 to 3, over all that was ever seen.
+        # Check invariants 1 to 3 against everything observed so far.
         before = self.uid_next.setdefault((name, box.uid_validity), box.uid_next)
         assert before <= box.uid_next
         self.uid_next[name, box.uid_validity] = box.uid_next
@@ -384,7 +385,7 @@ class MailMachine(RuleBasedStateMachine):
             assert self.contents.setdefault(key, content) == content
 
     def check_feed(self, name: str, account: Account) -> None:
-        """Invariant 5: what the feed tells from nothing is what is there."""
+        """Check invariant 5: replaying the change feed yields exactly the existing objects."""
         there: set[tuple[str, str]] = set()
         for change in self.mail.changes(name):
             for kind, what, number in change.changes:
@@ -402,6 +403,6 @@ class MailMachine(RuleBasedStateMachine):
         }
 
 
-# 6,000 steps: more than the usual minute on a busy machine.
+# The 6,000 steps can exceed the default timeout on a busy machine.
 TestMailModel = pytest.mark.timeout(240)(MailMachine.TestCase)
 TestMailModel.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)

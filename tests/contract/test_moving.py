@@ -1,4 +1,4 @@
-"""Invariants 10 and 13: moves, copies, and the primitive below them."""
+"""Tests of invariants 10 and 13: moving and copying messages, and UpdateMemberships."""
 
 import pytest
 
@@ -26,7 +26,7 @@ ALL = ((1, 4_294_967_295),)
 
 @pytest.fixture(autouse=True)
 def three(mail: Driver, alice: str) -> None:
-    """Three messages in the inbox, and two empty mailboxes."""
+    """Put three messages into the INBOX, and create two empty mailboxes."""
     mail.run(
         CreateMailbox(alice, "Other"),
         CreateMailbox(alice, "Third"),
@@ -35,18 +35,18 @@ def three(mail: Driver, alice: str) -> None:
 
 
 def done(outcome: object) -> Done:
-    """What must not have been refused."""
+    """Assert that a call succeeded, and return its outcome."""
     assert isinstance(outcome, Done), outcome
     return outcome
 
 
 def ids(mail: Driver, box: str) -> list[str]:
-    """What a mailbox lists."""
+    """Return the ids of the messages in one of alice's mailboxes."""
     return [message.id for message in mail.messages("alice", box)]
 
 
-def test_a_move_loses_and_doubles_nothing(mail: Driver, alice: str) -> None:
-    """Every message is in exactly one of the two, under its id; the counters of both are exact."""
+def test_a_move_neither_loses_nor_duplicates_messages(mail: Driver, alice: str) -> None:
+    """After a move, each message is in exactly one mailbox, and all counters are exact."""
     mapped = done(mail.run(Move(alice, Which(mailbox=INBOX, uids=((2, 3),)), OTHER))[0]).mapped
     assert (ids(mail, INBOX), ids(mail, OTHER)) == (["1"], ["2", "3"])
     assert [(each.message, each.source_uid, each.place.uid) for each in mapped] == [
@@ -60,7 +60,7 @@ def test_a_move_loses_and_doubles_nothing(mail: Driver, alice: str) -> None:
 
 
 def test_each_index_shows_a_message_in_one_mailbox(mail: Driver, alice: str) -> None:
-    """Before and after every command of a chain of moves each message is in one mailbox."""
+    """Each message is in exactly one mailbox after every command in a series of moves."""
     for step, target in enumerate((OTHER, THIRD, INBOX, THIRD)):
         source = (INBOX, OTHER, THIRD, INBOX)[step]
         mail.run(Move(alice, Which(("3", "1")), target, source=source))
@@ -70,7 +70,7 @@ def test_each_index_shows_a_message_in_one_mailbox(mail: Driver, alice: str) -> 
 
 
 def test_an_id_follows_a_move(mail: Driver, alice: str) -> None:
-    """Id, thread, bytes, keywords and received time stay; the UID is new and the old one gone."""
+    """A moved message keeps its id, thread, content, keywords and time, and gets a new UID."""
     before = mail.messages(alice, INBOX)[0]
     mail.run(Move(alice, Which(("1",)), OTHER, source=INBOX))
     (after,) = mail.messages(alice, OTHER)
@@ -85,13 +85,13 @@ def test_an_id_follows_a_move(mail: Driver, alice: str) -> None:
 
 
 def test_uids_of_the_target_rise_in_the_order_of_the_source(mail: Driver, alice: str) -> None:
-    """Whatever order the ids are named in."""
+    """Moved messages get UIDs in the order of their source UIDs, not in request order."""
     mapped = done(mail.run(Move(alice, Which(("3", "1", "2")), OTHER, source=INBOX))[0]).mapped
     assert [(each.source_uid, each.place.uid) for each in mapped] == [(1, 1), (2, 2), (3, 3)]
 
 
-def test_a_move_to_where_it_is_keeps_its_uid(mail: Driver, alice: str) -> None:
-    """Into the source itself nothing changes; into one that has it already it keeps that UID."""
+def test_a_move_into_a_current_mailbox_keeps_the_uid(mail: Driver, alice: str) -> None:
+    """A message that is moved into a mailbox that already contains it keeps its UID there."""
     state = mail.account(alice)
     mapped = done(mail.run(Move(alice, Which(("1",)), INBOX, source=INBOX))[0]).mapped
     assert mapped[0].place.uid == 1
@@ -103,14 +103,14 @@ def test_a_move_to_where_it_is_keeps_its_uid(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_what_is_not_in_the_source_is_not_moved(mail: Driver, alice: str) -> None:
-    """It is named, as is what does not exist."""
+def test_messages_outside_the_source_are_not_moved(mail: Driver, alice: str) -> None:
+    """A message that is not in the source mailbox is reported as missing and is not moved."""
     outcome = done(mail.run(Move(alice, Which(("1", "99")), THIRD, source=OTHER))[0])
     assert (set(outcome.missing), outcome.mapped) == ({"1", "99"}, ())
 
 
 def test_a_linked_copy_is_the_same_message(mail: Driver, alice: str) -> None:
-    """It shares keywords, and the quota counts it once."""
+    """A linked copy shares its keywords with the original and uses no extra quota."""
     mail.run(Copy(alice, Which(("1",)), OTHER))
     mail.run(ModifyKeywords(alice, Which(mailbox=OTHER, uids=ALL), add=("new",)))
     assert mail.messages(alice, INBOX)[0].keywords == ("k", "new")
@@ -123,7 +123,7 @@ def test_a_linked_copy_is_the_same_message(mail: Driver, alice: str) -> None:
 
 
 def test_a_duplicate_is_a_message_of_its_own(mail: Driver, alice: str) -> None:
-    """Its own id and keywords, the same bytes and thread, counted by the quota."""
+    """A duplicate has its own id and keywords, and shares the original's content and thread."""
     (made,) = done(mail.run(Copy(alice, Which(("1",)), INBOX, duplicate=True))[0]).mapped
     mail.run(ModifyKeywords(alice, Which((made.made,)), replace=("own",)))
     first, *_, last = mail.messages(alice, INBOX)
@@ -140,7 +140,7 @@ def test_a_duplicate_is_a_message_of_its_own(mail: Driver, alice: str) -> None:
 
 
 def test_a_duplicate_needs_quota(mail: Driver) -> None:
-    """All of a copy or nothing of it fits."""
+    """A copy whose duplicates would exceed the quota is rejected entirely."""
     mail.run(CreateAccount("small", quota_messages=3), Append("small", (Item(b"1"), Item(b"2"))))
     both = Which(("1", "2"))
     assert mail.run(Copy("small", both, INBOX, duplicate=True)) == [Refusal("OVER_QUOTA")]
@@ -149,7 +149,7 @@ def test_a_duplicate_needs_quota(mail: Driver) -> None:
 
 
 def test_memberships_change_in_one_step(mail: Driver, alice: str) -> None:
-    """Added, removed and marked at once; what is so already keeps its UID and its mark."""
+    """UpdateMemberships adds, removes and flags atomically, and redundant changes do nothing."""
     (outcome,) = mail.run(
         UpdateMemberships(
             alice,
@@ -169,7 +169,7 @@ def test_memberships_change_in_one_step(mail: Driver, alice: str) -> None:
 
 
 def test_the_last_membership_cannot_be_removed(mail: Driver, alice: str) -> None:
-    """If one of the messages would be in no mailbox, none is changed."""
+    """UpdateMemberships changes nothing if it would leave any message in no mailbox."""
     mail.run(Copy(alice, Which(("1",)), OTHER))
     before = (mail.account(alice), ids(mail, INBOX), ids(mail, OTHER))
     both = UpdateMemberships(alice, Which(("1", "2")), remove=(INBOX,))
@@ -178,8 +178,8 @@ def test_the_last_membership_cannot_be_removed(mail: Driver, alice: str) -> None
     assert isinstance(mail.run(UpdateMemberships(alice, Which(("1",)), remove=(INBOX,)))[0], Done)
 
 
-def test_a_conditional_move_names_the_rest(mail: Driver, alice: str) -> None:
-    """unchanged_since of UpdateMemberships never aborts either."""
+def test_a_conditional_move_reports_modified_messages(mail: Driver, alice: str) -> None:
+    """UpdateMemberships with `unchanged_since` reports modified messages and changes the rest."""
     known = mail.messages(alice, INBOX)[0].modseq
     mail.run(ModifyKeywords(alice, Which(("2",)), add=("x",)))
     outcome = done(
@@ -209,8 +209,8 @@ def test_a_conditional_move_names_the_rest(mail: Driver, alice: str) -> None:
         (UpdateMemberships("alice", Which(("1",)), add=(OTHER,), remove=(OTHER,)), "BAD_FIELD"),
     ],
 )
-def test_refusals_move_nothing(mail: Driver, alice: str, call: Call, reason: str) -> None:
-    """Each has its reason, and leaves everything as it was."""
+def test_rejected_moves_have_no_effect(mail: Driver, alice: str, call: Call, reason: str) -> None:
+    """An invalid move or copy fails with the right reason and leaves the account unchanged."""
     before = (mail.account(alice), mail.mailboxes(alice))
     assert mail.run(call) == [Refusal(reason)]
     assert (mail.account(alice), mail.mailboxes(alice)) == before

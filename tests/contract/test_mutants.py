@@ -1,4 +1,4 @@
-"""Each invariant's test is worth something: without the code that keeps the invariant it fails."""
+"""Checks that each invariant's test fails when the code that enforces the invariant is removed."""
 
 import subprocess
 import sys
@@ -9,9 +9,9 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.timeout(240)  # 35 mutants: 25 s alone, and each runs a test
+@pytest.mark.timeout(240)  # Each mutant needs a test run.
 def test_no_mutant_survives() -> None:
-    """In a process of its own, since the code itself is changed."""
+    """The tests detect every mutant. This uses a subprocess because the mutants patch the code."""
     run = subprocess.run(
         [sys.executable, "-m", "tests.contract.mutation"],
         cwd=ROOT,

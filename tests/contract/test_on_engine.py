@@ -1,6 +1,7 @@
-"""The model of test_model.py against state machines over the engine: one of two replicas keeps its
-state in RocksDB, is restarted, compacts its log, moves to another node, and must not differ in a
-byte.
+"""Runs the model test of test_model.py on top of the storage engine.
+
+One of two replicas keeps its state in RocksDB, is restarted, compacts its log and moves to another
+node. It must stay byte for byte identical to the in-memory replica.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from mailraft.node.engine import keys
 
 
 class EngineDriver(ApplyDriver):
-    """Reads from the replica on the engine."""
+    """A driver with an in-memory replica and a RocksDB replica, which serves the reads."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,7 +32,7 @@ class EngineDriver(ApplyDriver):
         return super().apply(entry)
 
     def rows(self) -> dict[bytes, bytes]:
-        """All of the state but what the engine adds itself."""
+        """Return the rows of the RocksDB replica, without the engine's own bookkeeping rows."""
         own = keys.SHARD_RECORD
         dead = keys.dead_body(0)[:3]
         found = self.engine.scan(b"", b"\xff\xff\xff")
@@ -39,7 +40,7 @@ class EngineDriver(ApplyDriver):
 
 
 class EngineMachine(MailMachine):
-    """As MailMachine."""
+    """The model test with extra rules that restart, compact and move the RocksDB replica."""
 
     def make(self) -> EngineDriver:
         self.store = EngineDriver()
@@ -56,7 +57,9 @@ class EngineMachine(MailMachine):
 
     @rule()
     def move(self) -> None:
-        """Invariant 18: what a client knows from before the shard moved holds after it."""
+        """Move the replica to another node, which must not invalidate client state (invariant
+        18).
+        """
         if self.store.entries:
             self.store.engine.move()
 
@@ -65,10 +68,10 @@ class EngineMachine(MailMachine):
         assert self.store.rows() == self.store.other.rows
         for index, ordinal in self.store.packed:
             stored = self.store.engine.body(index, ordinal)
-            assert stored == self.store.packed[index, ordinal], "a body that is in use is there"
+            assert stored == self.store.packed[index, ordinal], "a referenced body must be stored"
 
     def teardown(self) -> None:
-        """Once the log is gone no body is left that nobody knows of."""
+        """Check that no unreferenced body remains after the log has been compacted."""
         if self.store.entries:
             self.store.engine.compact()
             last = self.store.entries[-1].index

@@ -1,4 +1,4 @@
-"""The model of test_model.py against a whole node over gRPC, and what only callers are told."""
+"""Runs the model test against a complete node over gRPC, and tests API-level behaviour."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ pytestmark = pytest.mark.timeout(300)
 
 
 class _Unaudited(GrpcDriver):
-    """Counting all of a node anew after each step takes longer than the steps."""
+    """A gRPC driver that skips the audit after each step, which would dominate the run time."""
 
     def audit(self) -> None:
-        """Done once, at the end."""
+        """Do nothing; the node is audited once at the end of each example."""
 
 
 class NodeMachine(GrpcMachine):
-    """A driver of its own for each example, on a node for all."""
+    """The model test over gRPC, with a new driver for each example on one shared node."""
 
     server: OneNode
 
@@ -43,7 +43,7 @@ class NodeMachine(GrpcMachine):
         return self.server.driver(_Unaudited)
 
     def teardown(self) -> None:
-        """Everything that is counted equals a full scan."""
+        """Check that all counters of the node equal a full scan."""
         self.server.audit()
 
 
@@ -52,7 +52,7 @@ TestMailModelOnNode.settings = settings(
     max_examples=10,
     stateful_step_count=40,
     deadline=None,
-    # What fails on the machine too is made small there, in a hundredth of the time.
+    # Shrinking is disabled here because it is much faster in the test of the state machine.
     phases=(Phase.generate,),
     suppress_health_check=[HealthCheck.too_slow],
 )
@@ -60,7 +60,7 @@ TestMailModelOnNode.settings = settings(
 
 @pytest.fixture(autouse=True, scope="module")
 def serve(node: OneNode) -> Iterator[None]:
-    """Hypothesis makes its machines itself."""
+    """Provide the node through a class attribute, because Hypothesis instantiates the class."""
     NodeMachine.server = node
     yield
     del NodeMachine.server
@@ -68,20 +68,20 @@ def serve(node: OneNode) -> Iterator[None]:
 
 @pytest.fixture
 def mail(node: OneNode) -> GrpcDriver:
-    """Accounts of its own on the node."""
+    """A gRPC driver with its own accounts on the shared node."""
     return node.driver()
 
 
 def test_fetched_bytes_are_the_appended_bytes(mail: GrpcDriver, alice: str) -> None:
-    """Byte for byte over the wire: NUL, 8 bit, bare LF and CR, incompressible, long."""
+    """Any content survives gRPC unchanged: NUL, 8-bit, bare LF and CR, incompressible or long."""
     raws = [b"\0", b"a\nb\r\nc\r", bytes(range(256)) * 40, b"x" * 1_000_000]
     (done,) = mail.run(Append(alice, tuple(map(Item, raws))))
     assert isinstance(done, Done)
     assert [mail.fetch(alice, one.blob) for one in done.stored] == raws
 
 
-def test_a_delivery_answers_for_each_recipient(mail: GrpcDriver, alice: str) -> None:
-    """One recipient's refusal takes nothing from another; the answers come in the order asked."""
+def test_a_delivery_has_a_result_for_each_recipient(mail: GrpcDriver, alice: str) -> None:
+    """Rejecting one recipient does not affect the others, and results are in request order."""
     mail.run(CreateAccount("bob", quota_bytes=3), CreateAccount("carol"))
     to = (To("nobody"), To(alice), To("bob"), To("carol", ("99",)))
     (outcome,) = mail.run(Deliver(b"12345", to))
@@ -93,7 +93,7 @@ def test_a_delivery_answers_for_each_recipient(mail: GrpcDriver, alice: str) -> 
 
 
 def test_quota_is_exact(mail: GrpcDriver) -> None:
-    """The last byte and the last message fit; one more is refused and uses nothing."""
+    """An account can use its quota exactly, and a message beyond it is rejected without effect."""
     mail.run(CreateAccount("small", quota_bytes=10, quota_messages=3))
     fits, over, rest, full = mail.run(
         Append("small", (Item(b"12345"), Item(b"123"))),
@@ -107,8 +107,8 @@ def test_quota_is_exact(mail: GrpcDriver) -> None:
     mail.audit()
 
 
-def test_each_object_is_told_once(mail: GrpcDriver, alice: str) -> None:
-    """However often it changed: a message that came and went is not told as created."""
+def test_each_object_is_reported_once(mail: GrpcDriver, alice: str) -> None:
+    """ListChanges reports each message once, and omits one that was created and expunged."""
     mail.run(
         Append(alice, (Item(b"one"), Item(b"two"))),
         ModifyKeywords(alice, Which(("1",)), add=("x",)),

@@ -1,4 +1,4 @@
-"""Listing a mailbox: orders, both ways, and pages that stay valid while mail arrives."""
+"""Tests of mailbox listings: sort orders, and page cursors that survive new messages."""
 
 import dataclasses
 
@@ -10,13 +10,13 @@ from mailraft.node.mailstore.errors import Refused
 from mailraft.node.mailstore.queries import queries
 from mailraft.v1 import error_pb2
 
-# Tests that ask for `store` look at the queries themselves, below what a Driver shows.
+# Tests that use the `store` fixture call the queries directly, bypassing the Driver.
 TIMES_MS = [50, 10, 30, 10, -5, 40, 20]
 
 
 @pytest.fixture(autouse=True)
 def seven(mail: Driver, alice: str) -> None:
-    """Seven messages whose received times are not in UID order; one beside them elsewhere."""
+    """Add seven INBOX messages whose times are not in UID order, and one to another mailbox."""
     mail.run(
         CreateMailbox(alice, "Other"),
         Append(alice, tuple(Item(b"m", received_ms=time_ms) for time_ms in TIMES_MS)),
@@ -26,7 +26,7 @@ def seven(mail: Driver, alice: str) -> None:
 
 @pytest.fixture
 def store(mail: Driver) -> ApplyDriver:
-    """The store, with its queries in reach."""
+    """The driver as an ApplyDriver, whose view the tests can query directly."""
     assert isinstance(mail, ApplyDriver)
     return mail
 
@@ -46,7 +46,7 @@ def test_every_order_lists_all_once(mail: Driver, alice: str, page_size: int) ->
 
 
 def test_a_token_stays_valid_while_mail_arrives(store: ApplyDriver) -> None:
-    """A page goes on behind the last message told; new mail shows where its order puts it."""
+    """A listing resumes after the last message returned, and includes new messages in order."""
     up, down = queries.Order.UID_ASCENDING, queries.Order.UID_DESCENDING
     inbox = queries.mailbox(store.view, "alice", 1)
     first_up = queries.page(store.view, "alice", inbox, up, 5)
@@ -56,8 +56,8 @@ def test_a_token_stays_valid_while_mail_arrives(store: ApplyDriver) -> None:
     assert queries.page(store.view, "alice", inbox, down, 9, first_down.following).uids == (2, 1)
 
 
-def test_a_token_of_another_listing_is_refused(store: ApplyDriver) -> None:
-    """Another order or mailbox is BAD_PAGE_TOKEN, another UIDVALIDITY is told as such."""
+def test_a_token_of_another_listing_is_rejected(store: ApplyDriver) -> None:
+    """A cursor is rejected if its order, mailbox or UIDVALIDITY differs from the listing's."""
     order = queries.Order.UID_ASCENDING
     inbox = queries.mailbox(store.view, "alice", 1)
     token = queries.page(store.view, "alice", inbox, order, 2).following
@@ -81,7 +81,7 @@ def test_a_token_of_another_listing_is_refused(store: ApplyDriver) -> None:
 
 
 def test_messages_by_uid(store: ApplyDriver) -> None:
-    """UIDs that name nothing are passed over; a long set goes on from the UID that was told."""
+    """A read by UID ignores missing UIDs and returns the UID at which to continue."""
     validity = queries.mailbox(store.view, "alice", 1).uid_validity
     ranges = [(2, 3), (6, 4_294_967_295)]
     found, rest = queries.messages_by_uid(store.view, "alice", 1, validity, ranges, 3)
@@ -91,14 +91,14 @@ def test_messages_by_uid(store: ApplyDriver) -> None:
         queries.messages_by_uid(store.view, "alice", 1, validity + 1, ranges, 3)
 
 
-def test_uid_ranges_walk_in_steps(store: ApplyDriver) -> None:
-    """A large mailbox is walked in bounded steps that join to the whole."""
+def test_uid_ranges_are_listed_in_pages(store: ApplyDriver) -> None:
+    """The UIDs of a mailbox are listed in bounded pages that together cover all of them."""
     assert queries.uid_ranges(store.view, "alice", 1, 0, 4) == ([(1, 4)], 4)
     assert queries.uid_ranges(store.view, "alice", 1, 4, 4) == ([(5, 7)], 0)
 
 
 def test_mailboxes_by_path_and_role(store: ApplyDriver) -> None:
-    """A path is the names from the top."""
+    """A mailbox can be found by its role, or by its full path of names from the top level."""
     store.run(CreateMailbox("alice", "Below", parent="2"))
     below = mailbox_at(store.view, "alice", ["Other", "Below"])
     assert below is not None
@@ -109,7 +109,7 @@ def test_mailboxes_by_path_and_role(store: ApplyDriver) -> None:
 
 
 def test_accounts_of_a_shard(store: ApplyDriver) -> None:
-    """Pages of accounts name each once, with mail between them or without."""
+    """Paging through the accounts of a shard lists each exactly once."""
     names = {"alice", *(f"user {number}" for number in range(10))}
     store.run(*(CreateAccount(name) for name in sorted(names - {"alice"})))
     found: list[str] = []

@@ -1,4 +1,4 @@
-"""Invariant 15: a mutation can be retried by its request_id, always."""
+"""Tests of invariant 15: every write can be retried safely with the same request_id."""
 
 import pytest
 
@@ -28,12 +28,12 @@ ID = request_id(1)
 
 @pytest.fixture(autouse=True)
 def clock(mail: Driver) -> None:
-    """The wall clock stands at the time of the ids."""
+    """Set the clock to the timestamp of the request ids."""
     mail.at(START_MS)
 
 
-def test_a_retry_answers_the_same(mail: Driver, alice: str) -> None:
-    """N times the same append: one message, one UID, the same reply, in one batch or in many."""
+def test_a_retry_returns_the_same_reply(mail: Driver, alice: str) -> None:
+    """A repeated append stores one message and returns the same reply, within or across batches."""
     append = Append(alice, (Item(b"once"),), request=ID)
     outcomes = mail.run(append, append) + mail.run(append)
     assert isinstance(outcomes[0], Done)
@@ -43,7 +43,7 @@ def test_a_retry_answers_the_same(mail: Driver, alice: str) -> None:
 
 
 def test_every_mutation_can_be_retried(mail: Driver) -> None:
-    """Creating and updating answer a retry as the first time; a new call would be refused."""
+    """Retries of account and mailbox commands return their first reply and change nothing."""
     calls: list[Call] = [
         CreateAccount("a", request=request_id(10)),
         CreateMailbox("a", "A", request=request_id(11)),
@@ -58,8 +58,8 @@ def test_every_mutation_can_be_retried(mail: Driver) -> None:
     assert seen.state.modseq == 3
 
 
-def test_other_content_under_an_id_is_refused(mail: Driver, alice: str) -> None:
-    """The same request_id for something else does nothing."""
+def test_reusing_an_id_for_other_content_is_rejected(mail: Driver, alice: str) -> None:
+    """A different request with an already used request_id fails with REQUEST_ID_REUSED."""
     mail.run(Append(alice, (Item(b"one"),), request=ID))
     reused = Refusal("REQUEST_ID_REUSED")
     assert mail.run(Append(alice, (Item(b"two"),), request=ID)) == [reused]
@@ -69,14 +69,14 @@ def test_other_content_under_an_id_is_refused(mail: Driver, alice: str) -> None:
 
 
 def test_an_id_belongs_to_an_account(mail: Driver, alice: str) -> None:
-    """Two accounts that use one request_id do not see each other."""
+    """Two accounts can use the same request_id independently."""
     mail.run(CreateAccount("bob"))
     mail.run(Append(alice, (Item(b"a"),), request=ID), Append("bob", (Item(b"b"),), request=ID))
     assert len(mail.messages(alice, "1")) == len(mail.messages("bob", "1")) == 1
 
 
-def test_a_delivery_is_remembered_for_each_recipient(mail: Driver, alice: str) -> None:
-    """A retry, regrouped, gives mail to who has none yet and repeats the others' answers."""
+def test_a_delivery_is_deduplicated_per_recipient(mail: Driver, alice: str) -> None:
+    """A retry with regrouped recipients delivers only to those that lack the message."""
     mail.run(CreateAccount("bob", quota_bytes=1), CreateAccount("carol"))
     (first,) = mail.run(Deliver(b"news", (To(alice), To("bob")), request=ID))
     mail.run(SetQuota("bob"))
@@ -92,8 +92,8 @@ def test_a_delivery_is_remembered_for_each_recipient(mail: Driver, alice: str) -
     mail.audit()
 
 
-def test_a_refusal_is_not_remembered(mail: Driver) -> None:
-    """Once the cause is gone the same request succeeds."""
+def test_a_rejection_is_not_stored(mail: Driver) -> None:
+    """A rejected request succeeds when it is retried after the cause is gone."""
     append = Append("late", (Item(b"x"),), request=ID)
     assert mail.run(append) == [Refusal("ACCOUNT_NOT_FOUND")]
     _, outcome = mail.run(CreateAccount("late"), append)
@@ -101,7 +101,7 @@ def test_a_refusal_is_not_remembered(mail: Driver) -> None:
 
 
 def test_an_id_before_the_window_does_nothing(mail: Driver, alice: str) -> None:
-    """Within seven days a retry answers; a moment later it is refused and never applied."""
+    """A retry gets the stored reply for seven days, and is then rejected instead of executed."""
     append = Append(alice, (Item(b"x"),), request=ID)
     (first,) = mail.run(append)
     mail.at(START_MS + 7 * DAY_MS)
@@ -112,8 +112,8 @@ def test_an_id_before_the_window_does_nothing(mail: Driver, alice: str) -> None:
     assert len(mail.messages(alice, "1")) == 1
 
 
-def test_memory_outside_the_window_is_freed(mail: Driver, alice: str) -> None:
-    """Days later the rows of old requests are gone, and those within the window are all there."""
+def test_replies_outside_the_window_are_removed(mail: Driver, alice: str) -> None:
+    """Stored replies are removed after the deduplication window and kept within it."""
     for day in range(10):
         now = START_MS + day * DAY_MS
         mail.at(now)
@@ -136,14 +136,14 @@ def test_memory_outside_the_window_is_freed(mail: Driver, alice: str) -> None:
         request_id(1, START_MS + rules.REQUEST_ID_FUTURE_MS + 1),
     ],
 )
-def test_an_id_that_is_no_uuid7_is_refused(mail: Driver, alice: str, bad: bytes) -> None:
-    """Malformed, of another version, or from the future: BAD_FIELD, and nothing is done."""
+def test_an_invalid_request_id_is_rejected(mail: Driver, alice: str, bad: bytes) -> None:
+    """A request id that is malformed, not a UUIDv7 or from the future fails with BAD_FIELD."""
     assert mail.run(Append(alice, (Item(b"x"),), request=bad)) == [Refusal("BAD_FIELD")]
     assert mail.messages(alice, "1") == []
 
 
-def test_the_shards_clock_never_falls(mail: Driver, alice: str) -> None:
-    """A leader whose clock is behind cannot bring expired ids back, nor lower a UIDVALIDITY."""
+def test_the_shard_clock_never_goes_back(mail: Driver, alice: str) -> None:
+    """A leader with a slow clock can neither revive expired request ids nor lower a UIDVALIDITY."""
     mail.at(START_MS + 8 * DAY_MS)
     mail.run(CreateMailbox(alice, "late"))
     mail.at(START_MS)
@@ -154,11 +154,15 @@ def test_the_shards_clock_never_falls(mail: Driver, alice: str) -> None:
     assert given == sorted(set(given))
 
 
-def test_a_full_memory_refuses(mail: Driver, alice: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """At the bound new requests answer OVERLOADED; retries of remembered ones still answer."""
+def test_a_full_request_table_rejects_new_requests(
+    mail: Driver, alice: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """When the request table is full, new requests fail with OVERLOADED but retries still work."""
     monkeypatch.setattr(rules, "REQUESTS_PER_SHARD_MAX", 2)
     monkeypatch.setattr(
-        core, "why_not", "its limit is compiled in: tests/unit/node/native fills it"
+        core,
+        "why_not",
+        "the limit is compiled into the native core, and tests/unit/node/native tests it",
     )
     one, two, three = (
         Append(alice, (Item(b"x"),), request=request_id(number)) for number in range(3)

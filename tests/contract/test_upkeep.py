@@ -1,4 +1,4 @@
-"""Invariants 5 and 14 over time: retention, bodies that nobody needs, changes that are too old."""
+"""Tests of invariants 5 and 14 over time: retention, body collection and history trimming."""
 
 import pytest
 
@@ -36,22 +36,23 @@ ALL = ((1, 4_294_967_295),)
 
 @pytest.fixture(autouse=True)
 def clock(mail: Driver, alice: str) -> None:
-    """The clock stands, and there is a second mailbox."""
+    """Set the clock to a fixed time, and create a second mailbox."""
     mail.at(START_MS)
     mail.run(CreateMailbox(alice, "Other"))
 
 
 def ids(mail: Driver, box: str) -> list[str]:
-    """What a mailbox lists."""
+    """Return the ids of the messages in one of alice's mailboxes."""
     return [message.id for message in mail.messages("alice", box)]
 
 
-# ---- retention
+# ---- Retention -----------------------------------------------------------------------------------
 
 
-def test_messages_go_by_age(mail: Driver, alice: str) -> None:
-    """By the time they came into the mailbox, not by what their headers say; moved in anew they
-    stay anew; and they can be undeleted.
+def test_retention_expunges_by_age(mail: Driver, alice: str) -> None:
+    """Retention by age counts from when a message entered the mailbox, and can be undone.
+
+    The internal date is ignored, and moving a message back in restarts its age.
     """
     mail.run(UpdateMailbox(alice, INBOX, rule=Rule(expunge_after_ms=2 * DAY_MS)))
     mail.run(Append(alice, (Item(b"old", received_ms=5), Item(b"moved"))))
@@ -69,8 +70,8 @@ def test_messages_go_by_age(mail: Driver, alice: str) -> None:
     assert ids(mail, INBOX) == ["3", "2", "1"]
 
 
-def test_messages_go_by_number(mail: Driver, alice: str) -> None:
-    """The oldest first, until as many are left as the rule says; it holds for later mail too."""
+def test_retention_expunges_by_count(mail: Driver, alice: str) -> None:
+    """Retention by count expunges the oldest messages, and applies to later arrivals too."""
     mail.run(UpdateMailbox(alice, INBOX, rule=Rule(messages_max=2)))
     mail.run(Append(alice, tuple(Item(b"x") for _ in range(5))))
     mail.work()
@@ -82,8 +83,8 @@ def test_messages_go_by_number(mail: Driver, alice: str) -> None:
     mail.audit()
 
 
-def test_retention_goes_in_steps(mail: Driver, alice: str) -> None:
-    """A rule on a large mailbox takes a thousand at a time."""
+def test_retention_proceeds_in_batches(mail: Driver, alice: str) -> None:
+    """One maintenance step of a retention rule expunges at most 1,000 messages."""
     assert isinstance(mail, ApplyDriver)
     for _ in range(11):
         mail.run(Append(alice, tuple(Item(b"x") for _ in range(200))))
@@ -96,8 +97,8 @@ def test_retention_goes_in_steps(mail: Driver, alice: str) -> None:
     assert sizes == [1200, 200, 7]
 
 
-def test_a_rule_that_is_gone_takes_nothing(mail: Driver, alice: str) -> None:
-    """Changed, taken away, or its mailbox deleted: only the rule in force is applied."""
+def test_a_replaced_retention_rule_expunges_nothing(mail: Driver, alice: str) -> None:
+    """A retention rule has no effect after it is replaced or removed, or its mailbox is deleted."""
     mail.run(
         CreateMailbox(alice, "Third", rule=Rule(expunge_after_ms=HOUR_MS)),
         UpdateMailbox(alice, INBOX, rule=Rule(expunge_after_ms=HOUR_MS)),
@@ -116,12 +117,13 @@ def test_a_rule_that_is_gone_takes_nothing(mail: Driver, alice: str) -> None:
     assert (ids(mail, INBOX), ids(mail, OTHER)) == ([], ["1"])
 
 
-# ---- bodies
+# ---- Bodies --------------------------------------------------------------------------------------
 
 
 def test_no_unreferenced_body_outlives_its_grace(mail: Driver, alice: str) -> None:
-    """Bodies of refused mail, of retries and of what is gone for good are removed, not before
-    their time, and nothing that anybody can still read or bring back is.
+    """Unreferenced bodies are removed after the grace period, and referenced bodies are kept.
+
+    This covers the bodies of rejected messages, of retries and of purged messages.
     """
     mail.run(CreateAccount("bob"), UpdateMailbox(alice, INBOX, rule=Rule(undelete_window_ms=0)))
     deliver = Deliver(b"shared", (To(alice), To("bob"), To("nobody")), request=request_id(1))
@@ -140,7 +142,7 @@ def test_no_unreferenced_body_outlives_its_grace(mail: Driver, alice: str) -> No
 
 
 def test_no_referenced_body_is_missing(mail: Driver, alice: str) -> None:
-    """Through expunge, undeletion and every collection what is listed can be fetched."""
+    """Every listed message can be fetched throughout expunges, undeletes and body collection."""
     mail.run(Append(alice, tuple(Item(b"%d" % n) for n in range(6))))
     mail.run(Expunge(alice, Which(("1", "2", "3"))))
     for day in range(0, 30, 3):
@@ -155,8 +157,8 @@ def test_no_referenced_body_is_missing(mail: Driver, alice: str) -> None:
     assert mail.body_count() == 4
 
 
-def test_collecting_goes_in_steps(mail: Driver, alice: str) -> None:
-    """A thousand bodies a command."""
+def test_body_collection_proceeds_in_batches(mail: Driver, alice: str) -> None:
+    """One command collects at most 1,000 bodies."""
     assert isinstance(mail, ApplyDriver)
     mail.run(UpdateMailbox(alice, INBOX, rule=Rule(undelete_window_ms=0)))
     for _ in range(6):
@@ -171,19 +173,19 @@ def test_collecting_goes_in_steps(mail: Driver, alice: str) -> None:
     assert mail.body_count() == 0
 
 
-# ---- changes
+# ---- Changes -------------------------------------------------------------------------------------
 
 
 def since(mail: ApplyDriver, modseq: int) -> int:
-    """Up to which MODSEQ a state is told everything; 0: it is too old."""
+    """Return the MODSEQ that the changes since `modseq` reach, or 0 for STATE_TOO_OLD."""
     try:
         return changes.changes(mail.view, "alice", changes.Place(modseq), None, 1000).place.modseq
     except Refused as refused:
         return 0 if refused.reason == error_pb2.ERROR_REASON_STATE_TOO_OLD else -1
 
 
-def test_changes_are_held_for_thirty_days(mail: Driver, alice: str) -> None:
-    """A state of thirty days ago is told everything since; an older one is told so, never less."""
+def test_changes_are_retained_for_thirty_days(mail: Driver, alice: str) -> None:
+    """Changes are complete for thirty days; older states get all changes or STATE_TOO_OLD."""
     assert isinstance(mail, ApplyDriver)
     states = []
     for day in range(0, 100, 5):
@@ -202,8 +204,8 @@ def test_changes_are_held_for_thirty_days(mail: Driver, alice: str) -> None:
     assert len(mail.changes(alice)) < 20
 
 
-def test_a_quiet_account_costs_nothing(mail: Driver, alice: str) -> None:
-    """Once everything old is forgotten no work is due for it any more, ever."""
+def test_an_idle_account_needs_no_maintenance(mail: Driver, alice: str) -> None:
+    """Once an idle account's history has been trimmed, no maintenance is scheduled for it."""
     mail.run(Append(alice, (Item(b"x"),)), Expunge(alice, Which(("1",))))
     for day in range(0, 400, 10):
         mail.at(START_MS + day * DAY_MS)

@@ -1,4 +1,4 @@
-"""Invariants 8, 12, 14 and 15 of large messages: parts that come one by one, and what is left."""
+"""Tests of invariants 8, 12, 14 and 15 for large messages that are uploaded in parts."""
 
 import pytest
 
@@ -30,12 +30,12 @@ MISPLACED = Refusal("UPLOAD_OFFSET_MISMATCH")
 
 @pytest.fixture(autouse=True)
 def clock(mail: ApplyDriver) -> None:
-    """The clock stands."""
+    """Set the clock to a fixed time."""
     mail.at(START_MS)
 
 
 def begin(mail: ApplyDriver, account: str, *parts: bytes) -> None:
-    """An upload of FIRST and LAST, and what of it comes."""
+    """Start an upload of FIRST + LAST, and send the given parts."""
     offset = 0
     mail.run(BeginUpload(account, FIRST + LAST, ID))
     for part in parts:
@@ -44,7 +44,7 @@ def begin(mail: ApplyDriver, account: str, *parts: bytes) -> None:
 
 
 def uploaded(mail: ApplyDriver, account: str) -> str:
-    """The blob of a whole upload."""
+    """Complete an upload of FIRST + LAST, and return its blob id."""
     begin(mail, account, FIRST, LAST)
     (done,) = mail.run(BeginUpload(account, FIRST + LAST, ID))
     assert isinstance(done, Done)
@@ -53,17 +53,15 @@ def uploaded(mail: ApplyDriver, account: str) -> str:
 
 
 def after(mail: ApplyDriver, wait_ms: int) -> int:
-    """How many bodies are stored then."""
+    """Advance the clock, run maintenance, and return the number of stored bodies."""
     mail.at(START_MS + wait_ms)
     mail.work()
     mail.audit()
     return mail.body_count()
 
 
-def test_a_part_goes_where_it_belongs(mail: ApplyDriver, alice: str) -> None:
-    """Behind what is there, once: a part that comes twice, too early or to no upload is refused,
-    and what is stored is what was sent.
-    """
+def test_a_part_must_have_the_next_offset(mail: ApplyDriver, alice: str) -> None:
+    """A duplicate, premature or orphaned upload part is rejected, and valid parts are stored."""
     assert mail.run(UploadPart(alice, 0, FIRST, ID)) == [MISPLACED]
     begin(mail, alice)
     assert mail.run(UploadPart(alice, PART_MIN_BYTES, LAST, ID)) == [MISPLACED]
@@ -77,8 +75,8 @@ def test_a_part_goes_where_it_belongs(mail: ApplyDriver, alice: str) -> None:
     mail.audit()
 
 
-def test_a_request_is_of_one_upload(mail: ApplyDriver, alice: str) -> None:
-    """Asked again it tells where it goes on; with other bytes it is refused."""
+def test_a_request_id_identifies_one_upload(mail: ApplyDriver, alice: str) -> None:
+    """Restarting an upload returns its resume offset, unless the declared content differs."""
     begin(mail, alice, FIRST)
     (again,) = mail.run(BeginUpload(alice, FIRST + LAST, ID))
     assert isinstance(again, Done)
@@ -87,7 +85,7 @@ def test_a_request_is_of_one_upload(mail: ApplyDriver, alice: str) -> None:
 
 
 def test_the_quota_holds_for_uploads(mail: ApplyDriver, alice: str) -> None:
-    """What would not fit is refused before it is sent, and counts when a message refers to it."""
+    """An upload over the quota is rejected up front, and a blob counts once a message uses it."""
     mail.run(SetQuota(alice, quota_bytes=len(FIRST + LAST)))
     over = BeginUpload(alice, FIRST + LAST + b"x", request_id(2))
     assert mail.run(over) == [Refusal("OVER_QUOTA")]
@@ -104,7 +102,7 @@ def test_the_quota_holds_for_uploads(mail: ApplyDriver, alice: str) -> None:
 
 
 def test_a_dropped_upload_leaves_nothing(mail: ApplyDriver, alice: str) -> None:
-    """Its parts go after their grace; one that is finished is not dropped."""
+    """The parts of an aborted upload are freed, but aborting a completed upload does nothing."""
     begin(mail, alice, FIRST)
     mail.run(DropUpload(alice, ID))
     assert mail.run(UploadPart(alice, PART_MIN_BYTES, LAST, ID)) == [MISPLACED]
@@ -115,10 +113,10 @@ def test_a_dropped_upload_leaves_nothing(mail: ApplyDriver, alice: str) -> None:
 
 
 @pytest.mark.parametrize("parts", [(FIRST,), (FIRST, LAST)])
-def test_an_upload_that_nobody_names_goes(
+def test_an_unreferenced_upload_expires(
     mail: ApplyDriver, alice: str, parts: tuple[bytes, ...]
 ) -> None:
-    """After a day, finished or not, and not before."""
+    """An upload that no message references expires after one day, complete or not."""
     begin(mail, alice, *parts)
     assert after(mail, DAY_MS - 1) == len(parts)
     after(mail, DAY_MS)
@@ -126,7 +124,7 @@ def test_an_upload_that_nobody_names_goes(
 
 
 def test_a_message_keeps_all_its_parts(mail: ApplyDriver, alice: str) -> None:
-    """As long as it is there; another account cannot name them; with the last message they go."""
+    """The parts of a large message are private to its account and are freed with the message."""
     mail.run(CreateAccount("bob"))
     blob = uploaded(mail, alice)
     assert mail.run(Append("bob", (Item(blob=blob),))) == [Refusal("BLOB_NOT_FOUND")]
