@@ -70,7 +70,7 @@ NODE_HEADERS = ("NODE", "STATE", "ADDRESS", "VERSION", "REPLICAS", "LEADS", "DIS
 def node_row(status: cluster_pb2.NodeStatus) -> tuple[object, ...]:
     it, state = status.node, node_state(status)
     if not status.reachable:
-        state = "SILENT" if state == "active" else f"{state}, SILENT"
+        state = "UNREACHABLE" if state == "active" else f"{state}, UNREACHABLE"
     used = size(status.disk_used_bytes) if status.disk_total_bytes else "-"
     return it.name, state, it.address, it.version or "-", status.replicas, status.leaders, used
 

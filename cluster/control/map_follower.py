@@ -97,7 +97,7 @@ class MapFollower:
             try:
                 await self._watch_one()
             except (grpc.aio.AioRpcError, TimeoutError) as error:
-                reason = error.details() if isinstance(error, grpc.aio.AioRpcError) else "silence"
+                reason = error.details() if isinstance(error, grpc.aio.AioRpcError) else "timeout"
                 log.debug("the watch of another node's cluster map ended: %s", reason)
             await asyncio.sleep(RETRY_S)
 

@@ -256,7 +256,7 @@ async def _serve(
             raise ClusterError(f"cannot start: {error} ({type(error).__name__})") from error
         _shorten_collections()
         serving = True
-        log.info("serves", address=address)
+        log.info("serving", address=address)
         failure = await _stop_or_failure(stop, server.failed)
         serving = False
         if failure is not None:
@@ -338,7 +338,7 @@ async def _stop_or_failure(
 
 
 async def _stop(server: Server, settings: ProcessSettings) -> bool:
-    log.info("stops")
+    log.info("stopping")
     try:
         async with asyncio.timeout(settings.stop_grace_s + STOP_MARGIN_S):
             await server.stop(settings.stop_grace_s)

@@ -26,7 +26,7 @@ CLI = "mailraft.cluster.cli"
 START_DEADLINE_S = 60.0
 STOP_DEADLINE_S = 20.0
 POLL_S = 0.02
-_SERVES = re.compile(r'"address": "(?P<address>[^"]+)", "event": "serves"')
+_SERVES = re.compile(r'"address": "(?P<address>[^"]+)", "event": "serving"')
 
 
 def command(records: Path, module: str, *arguments: str) -> tuple[str, ...]:

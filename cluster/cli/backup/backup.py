@@ -200,7 +200,7 @@ def list_(
         )
         for each in found
     ]
-    headers = ("BACKUP", "BEGAN", "SHARDS", "ACCOUNTS", "MESSAGES", "BYTES", "NEW", "PARENT")
+    headers = ("BACKUP", "STARTED", "SHARDS", "ACCOUNTS", "MESSAGES", "BYTES", "NEW", "PARENT")
     emit(output, described, headers, rows)
     if output is Output.TABLE:
         typer.echo(f"archived until {when(until_ms) if until_ms else '-'}")

@@ -36,7 +36,7 @@ MaxBytesOption = Annotated[
         parser=size_bytes, metavar="SIZE", help="Storage quota, for example 5G; 0 means unlimited."
     ),
 ]
-HEADERS = ("ACCOUNT", "MESSAGES", "OF", "BYTES", "OF", "MAILBOXES")
+HEADERS = ("ACCOUNT", "MESSAGES", "QUOTA", "BYTES", "QUOTA", "MAILBOXES")
 
 
 @app.command()

@@ -110,7 +110,7 @@ async def flag(
     account: AccountArgument,
     query: QueryArgument,
     add: Annotated[list[str], typer.Option("--add", metavar="FLAG", help=FLAGS_HELP)] = [],  # noqa: B006  # typer copies it
-    remove: Annotated[list[str], typer.Option("--remove", metavar="FLAG", help="Likewise.")] = [],  # noqa: B006
+    remove: Annotated[list[str], typer.Option("--remove", metavar="FLAG", help=FLAGS_HELP)] = [],  # noqa: B006
     dry_run: DryRunOption = False,
 ) -> None:
     r"""Add and remove flags and keywords.

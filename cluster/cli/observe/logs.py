@@ -78,7 +78,7 @@ def slow_log(
     typer.echo(f"slow_calls={len(calls)} {counted}".rstrip())
     if calls:
         emit_table(
-            ("TIME", "PROCESS", "CALL", "ASKED", "MS", "REASON", "WAITS", "SHARD", "REQUEST"),
+            ("TIME", "PROCESS", "CALL", "LEVEL", "MS", "REASON", "WAITS", "SHARD", "REQUEST"),
             [_slow_call(call) for call in calls[-count:]],
         )
 

@@ -106,4 +106,4 @@ def _tell(it: Session, line: str, described: object, found: ClusterStatus) -> No
     it.tell(line, described)
     alarms = found.reply.alarms
     rows: list[tuple[object, ...]] = [(e.id, describe.severity(e), e.message) for e in alarms]
-    it.table(("ALARM", "SEVERITY", "WHAT"), rows)
+    it.table(("ALARM", "SEVERITY", "MESSAGE"), rows)

@@ -94,11 +94,14 @@ def _nodes(moment: Moment) -> RenderableType:
         load = _load(moment.load.get(each.node.name))
         names = ("calls_per_s", "errors_per_s", "p50_ms", "p99_ms", "flush_p99_ms")
         figures = [f"{load[name]:g}" for name in names] if load is not None else ["-"] * len(names)
-        state = describe.node_state(each) if each.reachable else "SILENT"
+        state = describe.node_state(each) if each.reachable else "UNREACHABLE"
         table.add_row(
             each.node.name,
             each.node.zone or "-",
-            Text(state, "green" if state == "active" else "red" if state == "SILENT" else "yellow"),
+            Text(
+                state,
+                "green" if state == "active" else "red" if state == "UNREACHABLE" else "yellow",
+            ),
             str(each.leaders),
             str(each.replicas),
             describe.size(each.disk_used_bytes),
@@ -144,7 +147,7 @@ def _growth(moment: Moment, status: cluster_pb2.ShardStatus) -> tuple[str, str]:
 
 
 def _jobs(cluster: ClusterStatus, jobs: Sequence[job_pb2.Job]) -> RenderableType:
-    table = _table(("JOB", "WHAT", "STATE", "STEPS", "NOW"))
+    table = _table(("JOB", "WHAT", "STATE", "STEPS", "ACTIVITY"))
     for each in jobs[:JOBS_SHOWN_MAX]:
         steps = f"{each.progress.steps_done}/{each.progress.steps_total}"
         what, state = describe.job_what(cluster, each.spec), describe.job_state(each)
@@ -153,7 +156,7 @@ def _jobs(cluster: ClusterStatus, jobs: Sequence[job_pb2.Job]) -> RenderableType
 
 
 def _alarms(alarms: Sequence[admin_pb2.Alarm]) -> RenderableType:
-    table = _table(("ALARM", "SEVERITY", "WHAT"))
+    table = _table(("ALARM", "SEVERITY", "MESSAGE"))
     for each in alarms:
         severity = describe.severity(each)
         colour = "red" if severity == "critical" else "yellow"

@@ -104,10 +104,13 @@ async def _checks(it: Session) -> Checks:
 
 def _scrub_line(node: NodeScrubbed) -> str:
     scrub = node.scrub
+    # JSON output keeps the released state words, because scripts compare them.
+    word, comma, rest = node.state.partition(",")
+    state = {"whole": "intact", "reads": "scrubbing"}.get(word, word) + comma + rest
     if scrub is None:
-        return f"{node.node}: {node.state}, {node.found} found in this run"
+        return f"{node.node}: {state}, {node.found} found in this run"
     read = f"last pass read {scrub.completed_bytes >> 20} MiB, {scrub.errors} errors so far"
-    return f"{node.node}: {node.state}, {read}, {node.found} found in this run"
+    return f"{node.node}: {state}, {read}, {node.found} found in this run"
 
 
 def _scrubbed(node: NodeScrubbed) -> dict[str, object]:

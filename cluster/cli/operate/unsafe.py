@@ -129,7 +129,7 @@ def _chosen(planned: Plan, choices: list[str]) -> Plan:
     for each in choices:
         shard, _, place = each.partition("=")
         name, _, copy = place.partition(":")
-        node = next((it.id for it in planned.map.nodes if it.name == name), None)
+        node = next((member.id for member in planned.map.nodes if member.name == name), None)
         if node is None:
             raise typer.BadParameter(
                 f"{each!r} does not identify a copy: use s3=n1 or s3=n1:quarantine"
@@ -148,7 +148,7 @@ def _tell_plan(it: Session, planned: Plan) -> None:
         best = lost.survivor
         head = (describe.shard_name(lost.group), f"{lost.able}/{len(lost.voters)}")
         if best is None:
-            rows.append((*head, "nobody", "-", "-", "-", "everything"))
+            rows.append((*head, "none", "-", "-", "-", "everything"))
             continue
         rows.append(
             (

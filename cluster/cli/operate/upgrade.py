@@ -51,11 +51,11 @@ async def status(it: Session) -> None:
             each.node.name,
             each.node.version or "-",
             versions.understood(each) or "-",
-            "yes" if each.reachable else "SILENT",
+            "yes" if each.reachable else "UNREACHABLE",
         )
         for each in cluster.nodes
     ]
-    it.table(("NODE", "VERSION", "UNDERSTANDS", "REACHABLE"), rows)
+    it.table(("NODE", "VERSION", "MAX LEVEL", "REACHABLE"), rows)
 
 
 @app.command()
