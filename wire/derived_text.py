@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from mailraft.mime import folding
 from mailraft.v1 import message_pb2
 
-# Folded text has no capital letter, so nothing is found across two values.
+# Folded text has no capital letters, so no search can match across this separator.
 _BETWEEN = " A "
 
 _ADDRESSES = {
@@ -21,13 +21,19 @@ _ADDRESSES = {
 
 
 def folded_field(derived: message_pb2.Derived, name: str) -> str | None:
-    """All values of a header field that Derived has, for comparisons; None: it has none."""
+    """Return all values of a header field in a Derived record as one folded text for searching.
+
+    Return None if the record has no value for the field.
+    """
     values = header_texts(derived, name)
     return _BETWEEN.join(map(folding.folded, values)) if values else None
 
 
 def header_texts(derived: message_pb2.Derived, name: str) -> list[str] | None:
-    """The values of a header field as far as Derived has them; None: it never has this field."""
+    """Return the values of a header field in a Derived record, as text.
+
+    Return None if Derived records never contain this field.
+    """
     envelope = derived.envelope
     if name in _ADDRESSES:
         return [address_text(each) for each in getattr(envelope, _ADDRESSES[name])]
@@ -48,6 +54,6 @@ def header_texts(derived: message_pb2.Derived, name: str) -> list[str] | None:
 
 
 def address_text(address: message_pb2.Address) -> str:
-    """As it stands in a header: name <mailbox@host>."""
+    """Format an address as it appears in a header: name <mailbox@host>."""
     plain = f"{address.mailbox}@{address.host}" if address.host else address.mailbox
     return f"{address.name} <{plain}>" if address.name and plain else address.name or plain

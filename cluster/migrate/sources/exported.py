@@ -1,4 +1,4 @@
-"""What an export of ours noted beside its files, for the import that reads them."""
+"""Reads the index that a mailraft export wrote, so that an import can restore the metadata."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ NAMES = ("index.jsonl", ".index.jsonl")
 
 
 class Notes:
-    """Of the mail in a folder and below it. Without an index there are none."""
+    """The metadata of the mail in an exported directory tree. It is empty if there is no index."""
 
     def __init__(self, folder: Path, names: tuple[str, ...]) -> None:
-        """names: the path of the mailboxes' parent."""
+        """Load the index in a directory.
+
+        `names` is the mailbox path to import its mailboxes under.
+        """
         self._folder, self._names = folder, names
         path = next((folder / name for name in NAMES if (folder / name).is_file()), None)
         self._problems: list[str] = []
-        self._mailboxes: dict[str, Entry] = {}  # by their files
+        self._mailboxes: dict[str, Entry] = {}  # Keyed by file name.
         self._entries, self._met = DiskMap(), DiskMap()
         self._is_there = path is not None
         if path is not None and leads_out(folder, path):
@@ -40,38 +43,50 @@ class Notes:
         if not entry.sha256:
             self._mailboxes[entry.file] = entry
             return
-        number = 1  # an mbox that begins again was written anew
+        number = 1  # A new first entry means that the mbox file was rewritten.
         while entry.number == 1 and self._entries.get(_key(entry.file, number)):
             self._entries.put(_key(entry.file, number), "")
             number += 1
         self._entries.put(_key(entry.file, entry.number), entry.to_line())
 
     def problems(self) -> Iterator[LeftOut]:
-        """Lines that cannot be read."""
+        """Yield a skipped item for each invalid line of the index."""
         for problem in self._problems:
             name, _, why = problem.partition(": ")
             yield LeftOut(name, why)
 
     def folder(self, path: Path, otherwise: Folder | None = None) -> Folder | None:
-        """The mailbox that was exported to a file or folder. Release 0.3.0 noted messages alone."""
+        """Return the mailbox that was exported to a file or directory.
+
+        Return `default` if the index does not list it. Return None if the index lists no mailboxes
+        at all, as in exports by version 0.3.0.
+        """
         if entry := self._mailboxes.get(self._file(path)):
             return replace(self._mailbox(entry), uid_next=entry.uid)
         return None if self._is_there and not self._mailboxes else otherwise
 
     def missing(self) -> Iterator[LeftOut]:
-        """After all was read. In a Maildir that is usual: its programs delete and move files."""
+        """Yield the index entries whose messages were not found.
+
+        Call this after reading everything.
+
+        In a Maildir they do not count as lost, because mail software deletes and moves its files.
+        """
         for key, line in self._entries:
             if line and not self._met.get(key):
                 entry = Entry.from_line(line)
                 name = f"{entry.file}#{entry.number}" if entry.number else entry.file
-                yield LeftOut(name, "in the index, but not there", lost=INFO not in entry.file)
+                yield LeftOut(name, "listed in the index, but missing", lost=INFO not in entry.file)
 
     def uid(self, path: Path) -> int:
         entry = self.entry(path)
         return entry.uid if entry else 0
 
     def entry(self, path: Path, number: int = 0) -> Entry | None:
-        """Of a message that was found. number: in an mbox, from 1."""
+        """Return the index entry of a message, if any, and mark the message as found.
+
+        `number` is its position in an mbox file, starting at 1, or 0 for other formats.
+        """
         if not self._is_there:
             return None
         key = _key(self._file(path), number)
@@ -80,7 +95,11 @@ class Notes:
         return Entry.from_line(line) if line else None
 
     def applied(self, message: Message, entry: Entry) -> Message:
-        """The message with what the export knew of it. Other bytes than it wrote are damaged."""
+        """Return a source message with the metadata from its index entry.
+
+        Reading the returned message raises CorpusError if its bytes do not match the entry's
+        checksum.
+        """
         return replace(
             message,
             folder=self._mailbox(entry),
@@ -96,14 +115,18 @@ class Notes:
         return path.relative_to(self._folder).as_posix()
 
     def _mailbox(self, entry: Entry) -> Folder:
-        """Below a parent it has no role: the inboxes of several accounts stay apart."""
+        """Return the source folder of an index entry.
+
+        Below a parent mailbox it gets no role, so that the inboxes of several accounts stay
+        separate.
+        """
         has_role = not self._names and entry.role in list(MailboxRole)
         role = MailboxRole(entry.role) if has_role else MailboxRole.NONE
         return Folder(self._names + tuple(entry.mailbox), role, entry.uid_validity)
 
 
 def _key(file: str, number: int) -> str:
-    """Other programs change the flags in a file's name, and a Mac its accents."""
+    """Return an index key that survives Maildir flag changes and macOS Unicode normalization."""
     return f"{unicodedata.normalize('NFC', maildir.lasting_path(file))}#{number}"
 
 
@@ -112,5 +135,5 @@ def _checked(raw: bytes | None, entry: Entry) -> bytes | None:
         return raw
     if entry.number and (found := as_delivered(raw, entry)):
         return found
-    hint = " (without the index it is taken as it is)" if entry.number else ""
-    raise CorpusError(f"damaged: other bytes than the index says{hint}")
+    hint = " (remove the index to import it as it is)" if entry.number else ""
+    raise CorpusError(f"corrupt: the message does not match its checksum in the index{hint}")

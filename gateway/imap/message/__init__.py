@@ -1,1 +1,1 @@
-"""One message as IMAP tells it: sections, envelope, structure."""
+"""Produces the FETCH data of a single message: body sections, ENVELOPE and BODYSTRUCTURE."""

@@ -1,4 +1,4 @@
-"""The bytes of one message as they are sent, of which as little is read as an answer needs."""
+"""Reads the bytes of a message in the form that IMAP sends, fetching no more than is needed."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from mailraft.mime.raw_fields import normalize_names, select_fields
 from mailraft.v1 import blob_pb2, message_pb2
 
 T = TypeVar("T")
-AT_ONCE = 32  # messages that are read at the same time: the client asks for them in one call
-WHOLE_BYTES = 256 * 1024  # a message up to here is read at once
+AT_ONCE = 32  # Messages read concurrently. The client batches them into one RPC.
+WHOLE_BYTES = 256 * 1024  # A message up to this size is read in one request.
 # The gateway searches this much for the end of a header. The store locates the end of a longer one.
 _HEADER_BYTES = 32 * 1024
-READ_AHEAD_BYTES = 1024 * 1024  # of a larger message, the most that is requested at once
+READ_AHEAD_BYTES = 1024 * 1024  # The largest single request for a bigger message.
 
 Place = tuple[int, int]
-"""Where bytes begin, and how many there are."""
+"""The offset and the length of a byte range."""
 
 
 class _SharedPacer:
-    """Gives concurrent tasks one time slice per iteration of the event loop, not one each."""
+    """Makes concurrent tasks share one time slice per event loop iteration."""
 
     def __init__(self) -> None:
         self._pacer, self._lock = Pacer(), asyncio.Lock()
@@ -39,9 +39,10 @@ class _SharedPacer:
 
 
 class Content:
-    """Sizes and places count a CR before each LF, whether it is stored or not.
+    """The bytes of one message, fetched from the store on demand and with CRLF line endings.
 
-    Long computations on the message await `checkpoint` between their steps.
+    Sizes and offsets count a CR before each LF, whether or not it is stored. Long computations on
+    the message await `checkpoint` between their steps.
     """
 
     def __init__(
@@ -62,27 +63,31 @@ class Content:
 
     @property
     def key(self) -> Hashable:
-        """Identifies these bytes in caches. A blob id is never reused for a later account."""
+        """The cache key of the message's bytes. A recreated account never reuses a blob ID."""
         return self._account, self.message.blob_id, self.message.size_bytes
 
     async def size(self) -> int:
-        """RFC822.SIZE."""
+        """Return the RFC822.SIZE of the message, which counts each line ending as CRLF."""
         if self.message.crlf_size_bytes:
             return self.message.crlf_size_bytes
         return len(await self._all()) if self._small else (await self.layout()).size
 
     async def structure(self) -> blob_pb2.BodyPart:
-        """The parts with their places."""
+        """Return the tree of MIME parts of the message, with offsets that count CRLF line
+        endings.
+        """
         return (await self.layout()).root
 
     async def read(self, start: int, count: int) -> bytes:
-        """Some of the bytes that it has."""
+        """Return `count` bytes of the message from offset `start`. The range must be within it."""
         if start + count <= len(self._prefix):
             return self._prefix[start : start + count]
         return b"".join([each async for each in self.chunks(start, count)])
 
     async def chunks(self, start: int, count: int) -> AsyncIterator[bytes]:
-        """The same of any size, piece by piece."""
+        """Yield `count` bytes of the message from offset `start` in chunks, with CRLF line
+        endings.
+        """
         if not count:
             return
         if self._small:
@@ -142,8 +147,9 @@ class Content:
         return with_crlf(b"".join([chunk async for chunk in self.stored_chunks(0, size)]))
 
     async def place(self, section: Section) -> Place | None:
-        """Where the bytes of a section are; those of HEADER.FIELDS are chosen from HEADER. None:
-        there is no such part.
+        """Return the offset and length of a FETCH section, or None if there is no such part.
+
+        For HEADER.FIELDS, this is the range of the whole header.
         """
         if not section.path:
             header = 0 if not section.text else len(await self.header())
@@ -164,7 +170,9 @@ class Content:
         return part.body_offset_bytes, part.body_size_bytes
 
     async def layout(self) -> Layout:
-        """Return the parts, and how their places relate to the stored bytes."""
+        """Return the MIME parts of the message, with the mapping from CRLF offsets to stored
+        offsets.
+        """
         if self._layout is None:
             structure = await self._mail.get_structure(self._account, self.message.id)
             await self.checkpoint()
@@ -176,7 +184,8 @@ class Content:
             stored = await self._all_stored()
             await self.checkpoint()
             converted = with_crlf(stored)
-            self._whole = stored if len(converted) == len(stored) else converted  # saves a copy
+            # Avoid a duplicate.
+            self._whole = stored if len(converted) == len(stored) else converted
         return self._whole
 
     async def _all_stored(self) -> bytes:
@@ -185,7 +194,7 @@ class Content:
         return self._whole_stored
 
     async def _fetch(self, begin: int, end: int) -> bytes:
-        if begin == end:  # to the store a length of 0 means all
+        if begin == end:  # The store would treat a length of 0 as the whole message.
             return b""
         return await self._mail.fetch_body(
             self._account, self.message.id, offset=begin, length=end - begin
@@ -212,7 +221,10 @@ async def of_each(
     messages: Sequence[message_pb2.Message],
     read: Callable[[Content], Awaitable[T]],
 ) -> list[tuple[Content, T]]:
-    """Reads them at the same time. Those that went just now are left out."""
+    """Call `read` on the content of each message concurrently, and return contents and results.
+
+    Messages that have just been expunged are omitted.
+    """
     pacer = _SharedPacer()
     contents = [Content(mail, account, each, pacer) for each in messages]
     results = await asyncio.gather(*map(read, contents), return_exceptions=True)
@@ -226,7 +238,7 @@ async def of_each(
 
 
 def find_part(root: blob_pb2.BodyPart, path: tuple[int, ...]) -> blob_pb2.BodyPart | None:
-    """The part of that number (RFC 9051 section 6.4.5.1). root: the message."""
+    """Return the MIME part with an IMAP part number, or None (RFC 9051 section 6.4.5.1)."""
     part, is_message = root, True
     for number in path:
         if not is_message and part.type != "multipart":
@@ -244,5 +256,5 @@ def find_part(root: blob_pb2.BodyPart, path: tuple[int, ...]) -> blob_pb2.BodyPa
 
 
 def chosen_fields(header: bytes, names: tuple[str, ...], others: bool) -> bytes:
-    """The fields with these names, or all others, and the empty line."""
+    """Return the named header fields, or all others if `negate` is set, and an empty line."""
     return select_fields(header, normalize_names(names), others)

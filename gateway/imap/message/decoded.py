@@ -13,27 +13,29 @@ from mailraft.mime.line_ends import with_crlf
 from mailraft.mime.transfer_streams import DECODERS, IDENTITY_ENCODINGS
 from mailraft.v1 import blob_pb2
 
-BLOCK_BYTES = 64 * 1024  # of encoded input between two checkpoints
-END: Final = 2**64  # is beyond the end of every section
+BLOCK_BYTES = 64 * 1024  # The encoded input between two checkpoints.
+END: Final = 2**64  # This offset is beyond the end of every section.
 _CACHED_PARTS_MAX = 64
 # In these charsets the byte 0x0A need not be a line end.
 _WIDE_CHARSETS = ("utf-16", "utf16", "utf-32", "utf32", "ucs-", "unicode", "iso-10646")
 
 
 class BinarySection(Protocol):
-    """The decoded bytes of a part or of a whole message."""
+    """The content of a MIME part or a whole message as FETCH BINARY returns it, after decoding."""
 
     async def size(self) -> int:
-        """Return the number of bytes."""
+        """Return the decoded size of the section in bytes."""
 
     def chunks(self, start: int, end: int) -> AsyncIterator[bytes]:
-        """Yield the bytes between two offsets, which may lie beyond the end."""
+        """Yield the decoded bytes between two offsets, which may lie beyond the end of the
+        section.
+        """
 
 
 class _Checkpoint(NamedTuple):
-    """The state of the decoder at the start of a block."""
+    """The state of a transfer decoder at the start of a block, from which decoding can resume."""
 
-    offset: int = 0  # in the decoded bytes
+    offset: int = 0  # The offset in the decoded bytes.
     remainder: bytes = b""
     last_byte: bytes = b""
 
@@ -49,7 +51,10 @@ class CheckpointCache:
         self._parts: OrderedDict[Hashable, list[_Checkpoint]] = OrderedDict()
 
     def get(self, key: Hashable) -> list[_Checkpoint]:
-        """Return the list of a part, which its readers extend."""
+        """Return the checkpoint list of a MIME part, creating it if necessary.
+
+        Readers append to it.
+        """
         checkpoints = self._parts.setdefault(key, [_Checkpoint()])
         self._parts.move_to_end(key)
         if len(self._parts) > _CACHED_PARTS_MAX:
@@ -60,9 +65,10 @@ class CheckpointCache:
 async def open_section(
     content: Content, path: tuple[int, ...], cache: CheckpointCache
 ) -> BinarySection | None:
-    """Return a section, or None if there is no such part. Raises NoError for an unknown encoding.
+    """Open a section for FETCH BINARY, or return None if there is no such part.
 
-    A whole message and a multipart keep the encodings of the parts inside them.
+    A whole message and a multipart keep the encodings of the parts inside them. Raises NoError for
+    an unknown transfer encoding.
     """
     root = await content.structure()
     if not path:
@@ -137,7 +143,7 @@ class _Decoded:
 
 
 class _Segment(NamedTuple):
-    """A range of the message: of its stored bytes, or of its form with CRLF."""
+    """A byte range of a message, in its stored form if `stored` is set and otherwise with CRLF."""
 
     start: int
     size: int
@@ -145,7 +151,7 @@ class _Segment(NamedTuple):
 
 
 class _Unencoded:
-    """A section that needs no decoding."""
+    """A FETCH BINARY section that has no transfer encoding to decode."""
 
     def __init__(self, content: Content, segments: list[_Segment]) -> None:
         self._content, self._segments = content, segments
@@ -165,7 +171,7 @@ class _Unencoded:
 
 
 async def _unencoded(content: Content, part: blob_pb2.BodyPart, start: int) -> _Unencoded:
-    """Return a part from an offset on. Binary data in it keeps its bare LFs."""
+    """Return the section from `start` to the end of a part, keeping bare LFs in binary data."""
     layout, segments = await content.layout(), []
     for leaf in () if layout.as_stored else _binary_leaves(part):
         begin, end, _ = layout.stored(leaf.body_offset_bytes, leaf.body_size_bytes)

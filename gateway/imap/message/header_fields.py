@@ -10,18 +10,20 @@ from mailraft.mime.raw_fields import locate_fields
 Checkpoint = Callable[[], Awaitable[None]]
 
 _FIELDS_PER_CHECKPOINT = 1_000
-_OTHER = b""  # stands for all names that no section mentions
+_OTHER = b""  # This key stands for all names that no section mentions.
 
 
 class FieldIndex:
-    """Parses a large header once, so that each selection from it costs only what it returns."""
+    """An index of a large header, which makes repeated HEADER.FIELDS selections cheap."""
 
     def __init__(self, header: bytes, checkpoint: Checkpoint) -> None:
         self._header, self._checkpoint = header, checkpoint
-        self._spans: dict[bytes, array[int]] = {}  # each is start << 32 | end
+        self._spans: dict[bytes, array[int]] = {}  # Each span is start << 32 | end.
 
     async def build(self, names: Collection[bytes]) -> None:
-        """Prepare for selections that mention only these normalized names."""
+        """Index the header for later selections, which may use only these lower-case field
+        names.
+        """
         for number, (name, start, end) in enumerate(locate_fields(self._header)):
             key = name if name in names else _OTHER
             if key not in self._spans:
@@ -31,7 +33,10 @@ class FieldIndex:
                 await self._checkpoint()
 
     async def select(self, names: Collection[bytes], negate: bool) -> bytes:
-        """Return the same as `select_fields`."""
+        """Return the header fields with the given names, followed by an empty line.
+
+        With `negate`, return all other fields instead.
+        """
         keys = self._spans.keys() - names if negate else self._spans.keys() & names
         # Sorting in buckets of adjacent fields keeps each step short.
         buckets: dict[int, array[int]] = {}

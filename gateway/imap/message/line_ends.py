@@ -1,4 +1,4 @@
-"""Lines end with CRLF in IMAP, however a message is stored (RFC 9051 section 2.3.4). Pure."""
+"""Maps between stored offsets and the CRLF form that IMAP sends (RFC 9051 section 2.3.4)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from mailraft.v1 import blob_pb2
 
 
 class Layout:
-    """The parts of a message at their places in what is sent. as_stored: it has no bare LF."""
+    """The MIME parts of a message, with offsets that count every line ending as CRLF.
+
+    `as_stored` is true if the message has no bare LF, so that these offsets equal the stored ones.
+    """
 
     def __init__(self, structure: blob_pb2.GetStructureResponse) -> None:
         self._stored = [each.offset_bytes for each in structure.crlf_places]
@@ -27,8 +30,10 @@ class Layout:
             self._move(each, to)
 
     def stored(self, start: int, count: int) -> tuple[int, int, int]:
-        """Begin and end of stored bytes that hold these, and how many come before them once they
-        have CRLF. Exact for a whole part.
+        """Map a range of the CRLF form of the message to a range of stored bytes that contains it.
+
+        Return the start and end of the stored range, and the number of bytes to skip after
+        converting it to CRLF. The range is exact for a whole MIME part.
         """
         if self.as_stored:
             return start, start + count, 0

@@ -13,12 +13,12 @@ from mailraft.gateway.imap.message.content import Content, Place
 from mailraft.gateway.imap.message.header_fields import FieldIndex
 from mailraft.mime.raw_fields import normalize_names, select_fields
 
-HELD_MAX_BYTES = 256 * 1024  # of the literals of one message; the others are streamed
+HELD_MAX_BYTES = 256 * 1024  # Literal bytes buffered per message. The rest is streamed.
 _INDEXED_ABOVE_BYTES = 16 * 1024
 
 
 class StreamedLiteral(NamedTuple):
-    """A literal whose bytes are read while it is sent."""
+    """An IMAP literal whose bytes are read from the store while it is being sent."""
 
     prefix: bytes
     chunks: Callable[[], AsyncIterator[bytes]]
@@ -28,7 +28,7 @@ Value = bytes | StreamedLiteral
 
 
 class ContentItems:
-    """The items of one command that need the bytes of a message."""
+    """The items of one FETCH command that require reading the bytes of a message."""
 
     def __init__(self, items: Sequence[FetchItem], cache: decoded.CheckpointCache) -> None:
         self.items, self.cache = items, cache
@@ -38,7 +38,10 @@ class ContentItems:
         self.all_field_names = frozenset[bytes]().union(*self.field_names)
 
     async def prepare(self, content: Content) -> list[Value]:
-        """Return a value for each item. Raises NoError before any part of a response is written."""
+        """Return the value of each FETCH item for one message.
+
+        Any NoError is raised here, before part of the response has been written.
+        """
         reader = _Reader(content, self)
         return [
             await reader.value(*each) for each in zip(self.items, self.field_names, strict=True)
@@ -46,7 +49,7 @@ class ContentItems:
 
 
 class _Reader:
-    """Reads the items of one message, and holds at most HELD_MAX_BYTES of them."""
+    """Reads the FETCH items of one message, and buffers at most HELD_MAX_BYTES of them."""
 
     def __init__(self, content: Content, request: ContentItems) -> None:
         self._content, self._request = content, request
@@ -90,7 +93,11 @@ class _Reader:
         return await self._measured(partial(part.chunks, item.start, _end(item)), binary=True)
 
     async def _measured(self, read: Callable[[], AsyncIterator[bytes]], binary: bool) -> Value:
-        """Read a value once for its size, which precedes a literal, and keep it if it is small."""
+        """Read a value once to learn the size that its literal must announce.
+
+        A small value is kept and returned. A large value is returned as a stream that reads it
+        again.
+        """
         size, has_nul, held = 0, False, []
         async for chunk in read():
             size, has_nul = size + len(chunk), has_nul or b"\0" in chunk

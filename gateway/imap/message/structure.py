@@ -1,4 +1,4 @@
-"""BODYSTRUCTURE and BODY from the parts that the store tells (RFC 9051 section 7.5.2)."""
+"""Formats BODYSTRUCTURE and BODY from the store's MIME structure (RFC 9051 section 7.5.2)."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ _EMPTY = b'("text" "plain" ("charset" "us-ascii") NIL NIL "7bit" 0 0'
 
 
 async def body_structure(content: Content, extended: bool, rev2: bool = False) -> bytes:
-    """Return BODYSTRUCTURE if `extended`, otherwise BODY.
+    """Format the BODYSTRUCTURE of a message if `extended` is set, and otherwise its BODY.
 
-    IMAP4rev2 describes message/global like message/rfc822, which IMAP4rev1 clients cannot parse.
+    With `rev2`, message/global is described like message/rfc822, which IMAP4rev1 clients cannot
+    parse.
     """
     return await _part(content, await content.structure(), extended, rev2)
 
@@ -27,7 +28,7 @@ async def _part(content: Content, part: blob_pb2.BodyPart, extended: bool, rev2:
     await content.checkpoint()
     if part.type == "multipart":
         parts = [await _part(content, each, extended, rev2) for each in part.parts]
-        # The grammar wants one, even where the boundary never came.
+        # The grammar requires at least one part, even if the boundary never occurs.
         inside = b"".join(parts) or _EMPTY + (b" NIL NIL NIL NIL)" if extended else b")")
         items = [inside, _text(part.subtype)]
         if extended:
@@ -35,7 +36,7 @@ async def _part(content: Content, part: blob_pb2.BodyPart, extended: bool, rev2:
         return listed(items)
     kind = part.type, part.subtype
     is_message = kind == _MESSAGE or (rev2 and kind == _GLOBAL)
-    if is_message and not part.parts:  # encoded, or too deep: the grammar wants its parts
+    if is_message and not part.parts:  # The grammar needs its parts, which were not parsed.
         kind, is_message = ("application", "octet-stream"), False
     items = [
         *map(_text, kind),
@@ -73,7 +74,7 @@ def _default(part: blob_pb2.BodyPart) -> Sequence[blob_pb2.Parameter]:
 
 
 def _extension(part: blob_pb2.BodyPart) -> list[bytes]:
-    """Disposition, languages, location."""
+    """Format the disposition, language and location extension data of a MIME part."""
     disposition = NIL
     if part.disposition:
         disposition = listed([_text(part.disposition), _parameters(part.disposition_parameters)])
@@ -87,7 +88,10 @@ def _parameters(parameters: Iterable[blob_pb2.Parameter]) -> bytes:
 
 
 def _in_ascii(parameter: blob_pb2.Parameter) -> tuple[str, str]:
-    """The store has decoded it; clients expect it as a header has it (RFC 2231)."""
+    """Return a parameter's name and value, encoded as in RFC 2231 if the value is not ASCII.
+
+    The store decodes parameters, but clients expect them as they appear in a header.
+    """
     if is_plain_ascii(parameter.value):
         return parameter.name, parameter.value
     return f"{parameter.name}*", f"utf-8''{quote(parameter.value, safe='')}"

@@ -1,4 +1,4 @@
-"""The small values of a message, by name: as FETCH answers them, or as searches compare them."""
+"""Computes the short per-message values that FETCH returns and that the mailbox index searches."""
 
 from __future__ import annotations
 
@@ -17,20 +17,22 @@ from mailraft.wire.derived_text import folded_field
 
 SIZE = "RFC822.SIZE"
 SEARCHED = ("SUBJECT", "FROM", "TO", "CC", "BCC")
-# In place of a searched field, which has no capitals: there is none; only the store has all of it.
+# These markers replace the value of a searched field. ABSENT means that the message has no such
+# field, and TRUNCATED that only the store can search all of it. Folded text is in lower case, so it
+# never equals them.
 ABSENT, CUT = b"ABSENT", b"CUT"
 
 # The names of the items whose value differs after ENABLE IMAP4rev2. Indexes keep them separately.
 REV2_NAMES = {"BODY": "BODY/rev2", "BODYSTRUCTURE": "BODYSTRUCTURE/rev2"}
 
 _PREVIEW_CHARS = 200  # RFC 8970 section 3.3
-_FIRST_S, _LAST_S = -62_135_596_800, 253_402_300_799  # years have four digits
+_FIRST_S, _LAST_S = -62_135_596_800, 253_402_300_799  # A year must have four digits.
 
 _OfRecord = Callable[[message_pb2.Message, message_pb2.Membership], bytes]
 
 
 def _date_time(time_ms: int) -> bytes:
-    """In quotes, in UTC."""
+    """Format a time as a quoted IMAP date-time in UTC."""
     at = datetime.fromtimestamp(min(max(time_ms // 1000, _FIRST_S), _LAST_S), UTC)
     month = MONTH_ABBREVIATIONS[at.month - 1]
     return f'"{at.day:02}-{month}-{at.year:04} {at:%H:%M:%S} +0000"'.encode()
@@ -77,7 +79,10 @@ OF_CONTENT: dict[str, Callable[[Content], Awaitable[bytes]]] = {
 
 
 def view_for(names: Collection[str], *, header: bool = False) -> MessageView:
-    """The one that leaves least to be asked for each message. header: that is wanted too."""
+    """Return the message view that provides the named items with the fewest further requests.
+
+    `header` means that the caller also needs the raw header.
+    """
     if any(each == "PREVIEW" or each in SEARCHED for each in names):
         return MessageView.FULL
     header = header or "ENVELOPE" in names or SIZE in names

@@ -1,1 +1,1 @@
-"""Finding messages, and putting them in order."""
+"""Evaluates the IMAP commands SEARCH, SORT and THREAD."""

@@ -29,7 +29,7 @@ _TEXT_FIELDS: Final = {
 
 
 class Query(NamedTuple):
-    """A search key that the store evaluates in one request."""
+    """An IMAP search key with the equivalent filter, which the store evaluates in one request."""
 
     key: Key
     filter: MessageFilter
@@ -38,12 +38,12 @@ class Query(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """The size of the filter as a part of another one."""
+        """The serialized size of the filter when it is nested in another filter."""
         return self.filter.ByteSize() + _FRAMING_BYTES
 
 
 def translate(key: Key, now_s: int) -> Query | None:
-    """Return the query for a key without operands, or None if the store has no such condition."""
+    """Translate a search key without operands into a store query, or None if there is none."""
     condition = _condition(key, now_s)
     return None if condition is None else Query(key, condition)
 
@@ -54,7 +54,7 @@ def combine(operator: str, queries: Iterable[Query]) -> list[Query]:
 
 
 def negate(query: Query) -> Query | None:
-    """Return the opposite query, or None if it would exceed the limits."""
+    """Return the negation of a store query, or None if it would exceed the filter limits."""
     return _join("NOT", [query]) if _can_nest(query) else None
 
 
@@ -123,7 +123,7 @@ def _condition(key: Key, now_s: int) -> MessageFilter | None:
 
 
 def day_range(key: Key, margin_ms: int = 0) -> TimeRange:
-    """Return the UTC times that a key ending in BEFORE, ON or SINCE means, widened by a margin."""
+    """Return the UTC time range of a search key such as BEFORE, ON or SINCE, plus a margin."""
     assert key.day is not None, "the parser gives each of these keys a day"
     start_ms = _start_of_day_ms(key.day)
     if key.name.endswith("BEFORE"):

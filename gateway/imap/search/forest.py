@@ -1,4 +1,4 @@
-"""A forest that refuses links which would form a loop, in amortized logarithmic time.
+"""A forest that rejects links which would form a loop, in amortized logarithmic time.
 
 Threading checks for a loop at each reference. Following the parents would be quadratic in a long
 thread, and a disjoint-set structure cannot undo a link, so this is a link-cut tree (Sleator and
@@ -16,7 +16,7 @@ NO_NODE: Final = 0
 
 
 class Forest:
-    """Holds nodes that are numbered from 1. `parents[node]` is NO_NODE for a root."""
+    """A link-cut forest whose nodes are numbered from 1. `parents[node]` is NO_NODE for a root."""
 
     def __init__(self) -> None:
         self.parents = array("i", [NO_NODE])
@@ -32,7 +32,9 @@ class Forest:
         return len(self.parents) - 1
 
     async def link(self, parent: int, child: int) -> None:
-        """Attach `child` to `parent`, unless it has a parent or a loop would result."""
+        """Attach `child` to `parent`, unless `child` already has a parent or a loop would
+        result.
+        """
         if self.parents[child] or parent == child:
             return
         if self._child_counts[child] and await self._find_root(parent) == child:

@@ -1,4 +1,6 @@
-"""Searches flags, subjects and addresses in the mailbox index, with the store's results."""
+"""Searches flags, subjects and addresses in the gateway's mailbox index, exactly as the store
+does.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ KEYS_MAX = 16  # Each key is one pass over the values, in the gateway instead of
 
 
 def can_find(key: Key, within: uids.Ranges) -> bool:
-    """Return whether `find` supports this search."""
+    """Return whether the gateway's mailbox index can evaluate a search key on these UIDs."""
     columns = _columns(key)
     supported = set(columns) <= {"FLAGS", *SEARCHED}
     return supported and len(columns) <= KEYS_MAX and uids.count(within) <= MESSAGES_MAX
@@ -24,7 +26,10 @@ def can_find(key: Key, within: uids.Ranges) -> bool:
 async def find(
     mail: AsyncClient, selected: Selected, key: Key, within: uids.Ranges
 ) -> tuple[uids.Ranges, uids.Ranges]:
-    """Return the UIDs that match, and those with truncated values that the store has to search."""
+    """Search the gateway's mailbox index.
+
+    Return the UIDs that match, and the UIDs with truncated values, which the store has to search.
+    """
     found: uids.Ranges = []
     truncated: uids.Ranges = []
     pacer = Pacer()
@@ -46,7 +51,10 @@ def _column(key: Key) -> str:
 
 
 async def _match(key: Key, table: tables.Table, pacer: Pacer) -> set[int]:
-    """Recursion is safe here, because the key fits into one filter of the store."""
+    """Return the UIDs in an index table that match a search key.
+
+    Recursion is safe here, because the key fits into one filter of the store.
+    """
     if key.keys:
         first, *others = [await _match(each, table, pacer) for each in key.keys]
         if key.name == "NOT":

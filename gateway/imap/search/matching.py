@@ -41,10 +41,13 @@ _Evaluation = Generator[tuple[_Step, uids.Ranges], uids.Ranges, uids.Ranges]
 async def matching(
     mail: AsyncClient, selected: Selected, key: Key, within: uids.Ranges | None = None
 ) -> tuple[uids.Ranges, dict[int, int]]:
-    """Return the matching UIDs that the client knows, and the MODSEQs that MODSEQ keys have read.
+    """Search the selected mailbox.
 
-    Without `within`, the result is at least as recent as the connection's last untagged updates.
-    With it, only these UIDs are searched, and the store is asked instead of the index.
+    Return the matching UIDs, and the MODSEQs read for MODSEQ keys.
+
+    Only messages that the client knows about can match. Without `within`, the result is at least as
+    recent as the connection's last untagged responses. With it, only those UIDs are searched, and
+    the store is queried instead of the index.
     """
     search = _Search(mail, selected, key, use_index=within is None)
     found = await search.run(await _plan(key), selected.map.ranges if within is None else within)
@@ -98,7 +101,7 @@ def _evaluate(operation: _Operation, within: uids.Ranges) -> _Evaluation:
 
 
 class _Search:
-    """Holds the state of one search."""
+    """The state of one IMAP search while its plan is being evaluated."""
 
     def __init__(self, mail: AsyncClient, selected: Selected, key: Key, *, use_index: bool) -> None:
         self._mail, self._selected, self._key, self._use_index = mail, selected, key, use_index
@@ -107,7 +110,10 @@ class _Search:
         self.modseqs: dict[int, int] | None = None
 
     async def run(self, step: _Step, within: uids.Ranges) -> uids.Ranges:
-        """Evaluate a plan with an explicit stack, because clients nest keys hundreds deep."""
+        """Evaluate a search plan on the given UIDs, and return those that match.
+
+        An explicit stack replaces recursion, because clients nest keys hundreds of levels deep.
+        """
         stack: list[_Evaluation] = []
         while True:
             if isinstance(step, _Operation):
@@ -161,7 +167,10 @@ class _Search:
         return uids.common(list(found), within)
 
     async def _find_by_size(self, key: Key, within: uids.Ranges) -> uids.Ranges:
-        """Compare RFC822.SIZE, which lies between the stored size and twice that size."""
+        """Return the UIDs that match a LARGER or SMALLER key.
+
+        The keys compare RFC822.SIZE, which lies between the stored size and twice that size.
+        """
         least = key.number + (key.name == "LARGER")
         candidates = await self._ask_store(MessageFilter(size_min_bytes=least // 2), within)
         large = await self._ask_store(MessageFilter(size_min_bytes=least), candidates)
@@ -172,7 +181,11 @@ class _Search:
         return uids.without(within, uids.added(large, self._selected.gone))
 
     async def _find_by_email_id(self, key: Key, within: uids.Ranges) -> uids.Ranges:
-        """Compare with what FETCH returns, because a copy has its own ID in the store."""
+        """Return the UIDs that match an EMAILID key.
+
+        It is compared with the value that FETCH returns, because a copy has its own ID in the
+        store.
+        """
         if self._uids_by_email_id is None:
             keys = (each for each in walk(self._key) if each.name == "EMAILID")
             self._uids_by_email_id = {f"({each.text})".encode(): [] for each in keys}
@@ -199,7 +212,11 @@ class _Search:
         return found
 
     async def _find_by_sent_date(self, key: Key, within: uids.Ranges) -> uids.Ranges:
-        """Compare the day in the Date field, disregarding its zone (RFC 9051 section 6.4.4)."""
+        """Return the UIDs that match a SENTBEFORE, SENTON or SENTSINCE key.
+
+        The day in the Date field is compared without regard to its time zone (RFC 9051 section
+        6.4.4).
+        """
         # The store compares UTC times, so only messages near the day have to be read.
         margin_ms = dates.OFFSET_MAX_S * 1000
         candidates = await self._ask_store(
@@ -227,7 +244,7 @@ def _contains(times: TimeRange, time_ms: int) -> bool:
 
 
 def _append_uid(ranges: uids.Ranges, uid: int) -> None:
-    """Add a UID that is above all others."""
+    """Append a UID to a list of ranges. It must be greater than all UIDs in the list."""
     if ranges and ranges[-1][1] == uid - 1:
         ranges[-1] = (ranges[-1][0], uid)
     else:

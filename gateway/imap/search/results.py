@@ -18,7 +18,7 @@ Runs = list[tuple[int, int]]
 
 
 async def batches(items: Iterable[T]) -> AsyncIterator[list[T]]:
-    """Yield the items in lists that are short enough to process without yielding."""
+    """Yield items in batches that are small enough to process without blocking the event loop."""
     remaining = iter(items)
     async for batch in paced(iter(lambda: list(islice(remaining, _BATCH_SIZE)), [])):
         yield batch
@@ -37,7 +37,9 @@ async def to_runs(ranges: Iterable[tuple[int, int]]) -> Runs:
 
 
 async def to_uid_set(runs: Runs) -> uids.Ranges:
-    """Return the same numbers in ascending order."""
+    """Convert the ranges of a search result, which may be in sort order, into an ascending UID
+    set.
+    """
     lasts: dict[int, int] = {}
     async for batch in batches(runs):
         lasts.update(batch)
@@ -45,12 +47,12 @@ async def to_uid_set(runs: Runs) -> uids.Ranges:
 
 
 async def format_list(runs: Runs) -> str:
-    """Return each number after a space, as the SEARCH and SORT responses have them."""
+    """Format the numbers of a SEARCH or SORT response, each preceded by a space."""
     return "".join([f" {' '.join(map(str, batch))}" async for batch in batches(uids.each(runs))])
 
 
 async def format_return_data(command: Search, runs: Runs) -> str:
-    """Return the data of an ESEARCH response, each item after a space."""
+    """Format the return data of an ESEARCH response, each item preceded by a space."""
     options = command.returned or {"ALL"}
     items = []
     if runs and "MIN" in options:
@@ -69,7 +71,7 @@ async def format_return_data(command: Search, runs: Runs) -> str:
 
 
 async def format_set(runs: Runs) -> str:
-    """Return a sequence set such as 1:3,5."""
+    """Format ranges of numbers as an IMAP sequence set, such as 1:3,5."""
     return ",".join([uids.written(batch) async for batch in batches(runs)])
 
 

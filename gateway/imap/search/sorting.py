@@ -16,7 +16,7 @@ from mailraft.mime.subjects import base_subject
 from mailraft.v1 import message_pb2
 
 MESSAGES_MAX: Final = 100_000  # SORT and THREAD hold the keys of all messages in memory.
-_RUN_LENGTH: Final = 2_000  # list.sort cannot yield, so it only gets runs that take about 1 ms.
+_RUN_LENGTH: Final = 2_000  # list.sort cannot yield, so it only gets short runs.
 
 
 async def read_envelopes(
@@ -34,7 +34,7 @@ async def read_envelopes(
 async def sort_messages(
     mail: AsyncClient, selected: Selected, found: uids.Ranges, criteria: Sequence[str]
 ) -> list[int]:
-    """Return the UIDs in sort order. A leading minus sign reverses a criterion."""
+    """Return the given UIDs ordered by SORT criteria. A leading minus sign reverses a criterion."""
     descending: dict[str, bool] = {}
     for criterion in criteria:  # A repeated criterion cannot break a tie that it left before.
         descending.setdefault(criterion.removeprefix("-"), criterion.startswith("-"))
@@ -55,7 +55,7 @@ async def sort_messages(
 async def sort_paced(
     items: list[int], key: Callable[[int], Any], *, reverse: bool = False
 ) -> list[int]:
-    """Return what sorted() returns, without blocking the event loop."""
+    """Return the items in the same order as sorted(), but without blocking the event loop."""
     if len(items) <= _RUN_LENGTH:
         return sorted(items, key=key, reverse=reverse)
     runs = [
@@ -66,7 +66,7 @@ async def sort_paced(
 
 
 def arrival_time_s(message: message_pb2.Message) -> int:
-    """Return the internal date with the precision of INTERNALDATE, so that ties are visible."""
+    """Return the internal date of a message in whole seconds, the precision of INTERNALDATE."""
     return message.internal_time_ms // 1000
 
 
@@ -83,7 +83,7 @@ def _mailbox_key(addresses: Sequence[message_pb2.Address]) -> bytes:
 
 
 def _display_key(addresses: Sequence[message_pb2.Address]) -> bytes:
-    """Return the key of the first address's display value (RFC 5957 section 3)."""
+    """Return the DISPLAYFROM or DISPLAYTO sort key of an address list (RFC 5957 section 3)."""
     if not addresses:
         return b""
     first = addresses[0]

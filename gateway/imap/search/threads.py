@@ -39,7 +39,10 @@ class _Summary(NamedTuple):
 
 @dataclass(slots=True)
 class _Threads:
-    """Trees of numbered nodes. A node without a message is a dummy, and only roots are dummies."""
+    """Message threads as trees of numbered nodes.
+
+    A node without a message is a dummy (RFC 5256 section 3). Only roots can be dummies.
+    """
 
     roots: list[int] = field(default_factory=list)
     messages: dict[int, _Summary] = field(default_factory=dict)
@@ -63,7 +66,7 @@ class _Threads:
 async def thread_messages(
     algorithm: str, envelopes: Envelopes, number_of_uid: Callable[[int], int]
 ) -> str:
-    """Thread messages that arrive in UID order, and return a list such as (1)(2 3 (4)(5))."""
+    """Thread messages that arrive in UID order, and return THREAD data such as (1)(2 3 (4)(5))."""
     if algorithm == "ORDEREDSUBJECT":
         return await _format(await _group_by_subject(envelopes), number_of_uid)
     forest = Forest()
@@ -105,7 +108,7 @@ def _hash_id(message_id: str) -> int:
 
 
 async def _link_references(forest: Forest, envelopes: Envelopes) -> dict[int, _Summary]:
-    """Link messages to their parents (step 1), and return the messages by node."""
+    """Link messages to their parents (step 1 of REFERENCES), and return the messages by node."""
     messages: dict[int, _Summary] = {}
     # An ID can be kilobytes long. Its hash has 64 bits and a key that senders do not know.
     nodes: dict[int, int] = {}
@@ -140,7 +143,7 @@ async def _link_references(forest: Forest, envelopes: Envelopes) -> dict[int, _S
 
 
 async def _prune_dummies(forest: Forest, messages: dict[int, _Summary]) -> _Threads:
-    """Remove all dummies except the roots that join several messages (steps 2 and 3)."""
+    """Remove all dummy nodes except roots with several children (steps 2 and 3 of REFERENCES)."""
     threads, pacer = _Threads(messages=messages), Pacer()
     parents = forest.parents[:]
     for node in messages:
@@ -167,7 +170,7 @@ async def _prune_dummies(forest: Forest, messages: dict[int, _Summary]) -> _Thre
 
 
 async def _merge_by_subject(threads: _Threads, add_node: Callable[[], int]) -> None:
-    """Merge the threads that have the same base subject (step 5)."""
+    """Merge the threads that have the same base subject (step 5 of REFERENCES)."""
     messages = threads.messages
     table: dict[bytes, int] = {}
     async for node in paced(threads.roots):

@@ -1,4 +1,6 @@
-"""Update contexts: searches whose results the client is kept informed of (RFC 5267 section 4.3)."""
+"""Update contexts: searches whose changing results are sent to the client (RFC 5267 section
+4.3).
+"""
 
 from __future__ import annotations
 
@@ -78,7 +80,7 @@ class Updates:
         self._searches[tag] = _Search(tag, key, by_uid, found, 0 if is_timed else None, send_new)
 
     def refuse(self, tag: str, why: str) -> None:
-        """Tell the client that it will get no updates for this search."""
+        """Send NOUPDATE, which notifies the client that it will get no updates for a search."""
         self._out.untagged(f'NO [NOUPDATE "{tag}"] {why}')
 
     def cancel(self, tag: str) -> None:
@@ -91,7 +93,10 @@ class Updates:
         self._searches.clear()
 
     def send_vanished(self, selected: Selected, gone: uids.Ranges) -> None:
-        """Report expunged messages, while their sequence numbers are still valid."""
+        """Remove expunged messages from the search results, and send the corresponding updates.
+
+        This must happen while their sequence numbers are still valid.
+        """
         for search in self._searches.values():
             self._tell(selected, search, uids.without(search.found, gone))
 
@@ -110,7 +115,7 @@ class Updates:
                     await search.send_new(new)
             except MailraftError:
                 self.cancel(search.tag)
-                self.refuse(search.tag, "The mail store did not answer")
+                self.refuse(search.tag, "The mail store did not respond")
                 continue
             self._tell(selected, search, uids.joined([*uids.without(search.found, among), *found]))
 

@@ -1,8 +1,7 @@
-"""Derives the envelope and more from a message's header and the start of its text:
-mailraft.v1.Derived.
+"""Derives the envelope, references and preview of a message as a mailraft.v1.Derived record.
 
-Not authoritative: the bytes are. What is malformed gives less, never an error and never a refused
-message.
+The record is not authoritative, because the bytes of the message are. A malformed message yields
+fewer values, but never causes an error or a rejected delivery.
 """
 
 from __future__ import annotations
@@ -18,20 +17,21 @@ from mailraft.v1 import message_pb2
 from mailraft.wire import feature_levels
 from mailraft.wire.varints import data
 
-# Raise both with every change of what derive() answers: mail that is stored is read again once the
-# cluster has that level, for then every node has these rules. The native core has them too.
+# Raise both whenever the result of derive() changes, and change the native core to match. Stored
+# messages are parsed again once the cluster reaches that feature level, because every node then has
+# the new rules.
 PARSER_VERSION = 2
 PARSER_LEVEL = feature_levels.DERIVE_AGAIN
 
-FIELD_MAX_BYTES = 16 * 1024  # of one field, unfolded
+FIELD_MAX_BYTES = 16 * 1024  # The limit for one unfolded field.
 SUBJECT_MAX_BYTES = 2 * 1024
 DATE_MAX_CHARS = 256
-IDS_MAX = 100  # of one field
+IDS_MAX = 100  # Message IDs per field.
 DERIVED_MAX_BYTES = 32 * 1024
-_SHORT_HEADER_BYTES = DERIVED_MAX_BYTES // 4  # a byte becomes three at most: U+FFFD
+_SHORT_HEADER_BYTES = DERIVED_MAX_BYTES // 4  # A byte grows to at most three (U+FFFD).
 
 _LISTS = ("from_addrs", "sender_addrs", "reply_to_addrs", "to_addrs", "cc_addrs", "bcc_addrs")
-_ADDRESS_FIELDS = {  # their numbers in an Envelope
+_ADDRESS_FIELDS = {  # Each name maps to its field number in Envelope.
     name.removesuffix("_addrs").replace("_", "-"): number
     for name in _LISTS
     for number in [message_pb2.Envelope.DESCRIPTOR.fields_by_name[name].number]
@@ -41,15 +41,15 @@ _WITHOUT_HOST = message_pb2.Address(without_host=True).SerializeToString()
 _EMPTY = b"\n\0"
 _ENVELOPE_FIELDS = (*_ADDRESS_FIELDS, "subject", "date", "message-id", "in-reply-to", "references")
 _FIELDS = frozenset((*_ENVELOPE_FIELDS, *preview.FIELDS))
-# Fields that may come again are joined (RFC 5322 allows one; gateways send more). The first counts
-# of the others.
+# RFC 5322 allows these fields only once, but mail gateways repeat them, so their values are joined.
+# For all other fields, the first value is used.
 _JOINED = frozenset({"to", "cc", "bcc", "references", "in-reply-to"})
 
 _BETWEEN_ADDRESSES = re.compile(r"[\s<>(),:;\"]+")
 
 
 def derive(raw: bytes) -> message_pb2.Derived:
-    """Whatever the bytes are."""
+    """Parse the envelope, references and preview of a message. Any bytes are accepted."""
     header, body = read_header(raw, 0, len(raw), _FIELDS)
     seen = preview.look(raw, header.fields, body)
     derived = message_pb2.Derived(parser_version=PARSER_VERSION)
@@ -60,12 +60,12 @@ def derive(raw: bytes) -> message_pb2.Derived:
 
 
 def is_complete(begun: NativeDerived) -> bool:
-    """Whether the native core did all that derive() does."""
+    """Return whether the native core parsed a message completely, leaving nothing for Python."""
     return not (begun.left_fields or begun.left_body or begun.body_offset > _SHORT_HEADER_BYTES)
 
 
 def completed(begun: NativeDerived, raw: bytes) -> message_pb2.Derived:
-    """As derive(), of a message of which the native core read what is usual."""
+    """Finish the native core's partial parse of a message, with the same result as `derive`."""
     derived, body = message_pb2.Derived.FromString(begun.derived), begun.body_offset
     fields, charset = header_fields(begun.left_fields, _FIELDS).fields, begun.charset
     if begun.left_body:
@@ -75,7 +75,7 @@ def completed(begun: NativeDerived, raw: bytes) -> message_pb2.Derived:
 
 
 def envelope_of(header: bytes, charset: str) -> message_pb2.Envelope:
-    """Of a message within another. charset: of raw text."""
+    """Parse the envelope of an attached message. `charset` is used for 8-bit header text."""
     derived = message_pb2.Derived()
     fields = read_header(header, 0, len(header), _FIELDS)[0].fields
     _read_envelope(derived, fields, charset)
@@ -85,7 +85,7 @@ def envelope_of(header: bytes, charset: str) -> message_pb2.Envelope:
 def _read_envelope(
     derived: message_pb2.Derived, fields: dict[str, list[str]], charset: str
 ) -> bool:
-    """Whether something was cut."""
+    """Fill in the envelope and references from header fields. Return whether any was truncated."""
     envelope = derived.envelope
     truncated = False
     packed = b""
@@ -119,7 +119,7 @@ def _read_envelope(
                 found = message_ids.answered(value)
                 envelope.in_reply_to.extend(found[:IDS_MAX])
                 truncated |= len(found) > IDS_MAX
-            case _:  # references
+            case _:  # References.
                 found = message_ids.ids_of(value)
                 derived.references.extend(found[-IDS_MAX:])
                 truncated |= len(found) > IDS_MAX
@@ -137,10 +137,13 @@ def _cut(text: str, max_bytes: int) -> tuple[str, bool]:
 
 
 def _remove_people(derived: message_pb2.Derived, fields: dict[str, list[str]]) -> None:
-    """From the ids that are answered: some programs name the one who is answered there."""
+    """Remove the message's own addresses from its In-Reply-To and References IDs.
+
+    Some mail clients put the address of the person being answered into those fields.
+    """
     people = " ".join(each for name in _ADDRESS_FIELDS for each in fields.get(name, ())).lower()
     for ids in (derived.envelope.in_reply_to, derived.references):
-        if any(each.lower() in people for each in ids):  # seldom
+        if any(each.lower() in people for each in ids):  # This is rare.
             named = frozenset(_BETWEEN_ADDRESSES.split(people))
             kept = [each for each in ids if each.lower() not in named]
             del ids[:]
@@ -148,23 +151,29 @@ def _remove_people(derived: message_pb2.Derived, fields: dict[str, list[str]]) -
 
 
 def _addresses(number: int, value: str) -> tuple[bytes, bool]:
-    """As fields of an Envelope, written as protobuf does; and whether some were cut."""
+    """Parse an address field, and serialize it as the Envelope field with the given number.
+
+    The second value is true if addresses were cut off.
+    """
     found, cut = addresses.parse(value)
     return b"".join([data(number, _address(*each)) for each in found]), cut
 
 
-# The same lists, senders and recipients come again and again.
+# The same mailing lists, senders and recipients occur in many messages.
 _addresses_again = functools.lru_cache(maxsize=1_024)(_addresses)
 
 
 def _address(name: str, local: str, domain: str | None) -> bytes:
-    """An Address. Of an empty one, which ends a group, an empty name."""
+    """Serialize an Address. The empty address that ends a group gets an explicit empty name."""
     host = _WITHOUT_HOST if domain is None else data(3, domain.encode())
     return data(1, name.encode()) + data(2, local.encode()) + host or _EMPTY
 
 
 def _within_limit(derived: message_pb2.Derived) -> message_pb2.Derived:
-    """Halves the longest lists until the whole is small enough. The ids thread: they go last."""
+    """Shrink a Derived record to DERIVED_MAX_BYTES by repeatedly halving its longest address list.
+
+    Message IDs are cut last, because threading depends on them.
+    """
     while derived.ByteSize() > DERIVED_MAX_BYTES:
         envelope = derived.envelope
         lists = [getattr(envelope, name) for name in _LISTS]

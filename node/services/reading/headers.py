@@ -1,4 +1,4 @@
-"""Header blocks of stored messages, as they were written."""
+"""Reads the raw headers of stored messages for the HEADER view."""
 
 from __future__ import annotations
 
@@ -13,20 +13,23 @@ from mailraft.v1 import message_pb2
 from mailraft.wire import tokens
 
 HEADER_MAX_BYTES = 64 * 1024
-# Of one page: messages, and what is unpacked and verified for them.
+# These limit the messages in one page, and the bytes that are decompressed and verified for them.
 PAGE_MESSAGES_MAX = 250
 PAGE_READ_MAX_BYTES = 16 * 1024 * 1024
 
 
 def block_of(raw: bytes) -> bytes:
-    """With its empty line. Empty where it is too long."""
+    """Return a message up to and including its first empty line, or all of it if it has none.
+
+    Return b"" if that would be longer than HEADER_MAX_BYTES.
+    """
     if end := find_empty_line(raw, 0, HEADER_MAX_BYTES):
         return raw[:end]
     return raw if len(raw) <= HEADER_MAX_BYTES else b""
 
 
 class Headers:
-    """Those of one page."""
+    """Adds raw headers to the messages of one response page, within the page's read budget."""
 
     def __init__(self, replica: Replica, account_id: str, call: Call) -> None:
         self._replica, self._account_id, self._call = replica, account_id, call
@@ -37,7 +40,10 @@ class Headers:
         return self._read >= PAGE_MESSAGES_MAX or self._read_bytes >= PAGE_READ_MAX_BYTES
 
     async def add_to(self, message: message_pb2.Message) -> None:
-        """What the view HEADER has beyond BASIC, unless it went meanwhile. Raises BLOB_CORRUPT."""
+        """Set the header and CRLF size of a message, unless it has been expunged in the meantime.
+
+        Fails with BLOB_CORRUPT if the stored body is corrupt.
+        """
         number = tokens.parse_message_id(message.id)
         await self._call.step.give_way()
         try:

@@ -1,4 +1,4 @@
-"""Sizes and places in a message whose bare LFs are sent as CRLF, as IMAP and POP3 want it."""
+"""Computes the offsets in a message after its bare LFs become CRLF, as IMAP and POP3 require."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ PLACE_EVERY_BYTES = 64 * 1024
 
 
 def crlf_places(raw: ChunkedBytes, root: pb.BodyPart) -> list[pb.CrlfPlace]:
-    """As GetStructureResponse has them."""
+    """Map stored offsets to CRLF offsets for GetStructureResponse.crlf_places.
+
+    The map covers the boundaries of all parts and regular intervals. It is empty if no offset
+    changes.
+    """
     offsets = sorted({*_edges(root), *range(0, len(raw), PLACE_EVERY_BYTES)})
     moved, before = [0], b""
     for begin, end in pairwise(offsets):

@@ -1,4 +1,4 @@
-"""GetStructure: where the MIME parts of a message are. Computed when asked, the last ones kept."""
+"""The GetStructure RPC, which parses the MIME structure of a message on demand and caches it."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from mailraft.v1 import blob_pb2 as pb
 from mailraft.wire import errors, tokens
 
 CACHE_MAX_BYTES = 8 * 1024 * 1024
-_ENTRY_BYTES = 200  # of the cache itself, about
-READ_TIMEOUT_S = 10.0  # of one part, by a loop that is busy
+_ENTRY_BYTES = 200  # The approximate overhead of a cache entry.
+READ_TIMEOUT_S = 10.0  # How long a busy event loop may take to read one chunk.
 
-_Key = tuple[int, int, int]  # group, log index, ordinal: a body's, whose bytes never change
+_Key = tuple[int, int, int]  # The group, log index and ordinal of an immutable body.
 
 
 class Structures:
@@ -30,7 +30,11 @@ class Structures:
     async def GetStructure(
         self, request: pb.GetStructureRequest, call: Call
     ) -> pb.GetStructureResponse:
-        """BLOB_CORRUPT where the bytes must be read and are damaged here."""
+        """Return the MIME structure of a message.
+
+        Fails with BLOB_CORRUPT if the structure is not cached and this replica's copy of the body
+        is corrupt.
+        """
         validate.account_id(request.account_id)
         at = await read_levels.read(request.account_id, request.read_options, call)
         number = validate.message_id(request.message_id)
@@ -47,8 +51,10 @@ class Structures:
         return response
 
     async def _computed(self, at: read_levels.Reading, row: queries.BodyRow, call: Call) -> bytes:
-        """The fields of a GetStructureResponse that follow from the bytes alone."""
-        if row.parts:  # one at a time: it reads the bytes again for each level within
+        """Return the serialized GetStructureResponse fields that depend only on the message's
+        bytes.
+        """
+        if row.parts:  # Parse one at a time, because each nesting level reads the chunks again.
             async with self._large:
                 return await self._of_parts(at, row, call)
         raw = ChunkedBytes.of(await blob_source.opened(at.replica, row, call))
@@ -57,7 +63,10 @@ class Structures:
         return await asyncio.to_thread(_serialized, raw)
 
     async def _of_parts(self, at: read_levels.Reading, row: queries.BodyRow, call: Call) -> bytes:
-        """In a thread, that has a part or two in memory. The store is read in the loop's."""
+        """Parse a chunked message in a worker thread that holds at most two chunks in memory.
+
+        The chunks are read from storage on the event loop's thread.
+        """
         loop = asyncio.get_running_loop()
         wanted = True
 
@@ -72,7 +81,9 @@ class Structures:
             try:
                 packed = reading.result(READ_TIMEOUT_S)
             except TimeoutError:
-                raise errors.OverloadedError("no time to read a large message") from None
+                raise errors.OverloadedError(
+                    "timed out reading a large message because the node is busy"
+                ) from None
             return blob_source.raw(at.replica, part, packed)
 
         pieces = ChunkedBytes([part.size_bytes for part in row.parts], opened)

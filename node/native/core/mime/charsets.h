@@ -1,4 +1,4 @@
-// Text in UTF-8, Latin-1 and ASCII (services/mime/charsets.py). Python has the other codecs.
+// Decodes text in UTF-8, Latin-1 and ASCII, like mime/charsets.py. Python handles other charsets.
 #pragma once
 
 #include "../bytes.h"
@@ -11,7 +11,7 @@ using TextCursor = BasicCursor<TextView>;
 
 constexpr char32_t REPLACEMENT = 0xfffd;
 
-// As Python's str.isspace().
+// Returns the same result as Python's str.isspace().
 inline bool is_white(char32_t c) {
   if (c < 0x85) return c <= ' ' && (is_space(c) || c >= 0x1c);
   constexpr TextView OTHERS = U"\x85\xa0\x1680\x2028\x2029\x202f\x205f\x3000";
@@ -27,7 +27,8 @@ inline Text from_cp1252(Bytes content) {
   return text;
 }
 
-// One REPLACEMENT stands for as much as could have begun a character (Unicode, table 3-7).
+// Decodes the next UTF-8 character. The longest prefix of an invalid sequence that could have
+// started a character becomes one REPLACEMENT (Unicode, table 3-7).
 inline char32_t next_of_utf8(Cursor& from) {
   char32_t first = from.next();
   if (first < 0x80) return first;

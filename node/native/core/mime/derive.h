@@ -1,5 +1,5 @@
-// Derives envelope and preview from a message (services/mime/derive.py). An unusual field or body
-// is left to Python, and the rest is done all the same.
+// Derives the envelope and preview of a message, like node/services/mime/derive.py. A field or body
+// that the fast path does not support is left to Python, and everything else is still parsed here.
 #pragma once
 
 #include <bitset>
@@ -14,7 +14,7 @@ constexpr uint32_t PARSER_VERSION = 2;
 constexpr size_t FIELD_MAX_BYTES = 16'384;
 constexpr size_t SUBJECT_MAX_BYTES = 2'048;
 
-// Whether it could be read. If not, nothing is changed.
+// Parses one header field into `derived`. Returns false and changes nothing if it is unsupported.
 inline bool read_field(Field field, const vector<string>& values, Derived& derived) {
   Bytes value = values.at(0);
   if (values.size() > 1 || value.size() > FIELD_MAX_BYTES) return false;
@@ -45,7 +45,7 @@ inline bool read_field(Field field, const vector<string>& values, Derived& deriv
   return true;
 }
 
-// Nearest first.
+// Returns the IDs of the message's ancestors, starting with its parent.
 inline vector<Bytes> answered_ids(const Derived& derived) {
   vector<Bytes> ids = derived.envelope.in_reply_to;
   ids.insert(ids.end(), derived.references.rbegin(), derived.references.rend());
@@ -68,14 +68,14 @@ inline vector<Bytes> thread_ids(const Derived& derived) {
   return ids;
 }
 
-// Returns the fields that are left.
+// Parses the envelope fields, and returns the set of fields that are left to Python.
 inline std::bitset<FIELD_COUNT> read_envelope(const Header& header, Derived& derived) {
   std::bitset<FIELD_COUNT> left;
   auto read = [&](Field field) {
     left[field] = header.has(field) && !read_field(field, header.values[field], derived);
   };
   for (Field field : {IN_REPLY_TO, REFERENCES, MESSAGE_ID, SUBJECT, DATE}) read(field);
-  // Python takes people out of the ids, and needs all addresses for that.
+  // Python removes addresses from the message IDs, for which it needs all address fields.
   bool needs_people = left[IN_REPLY_TO] || left[REFERENCES] || may_answer_a_person(header, derived);
   for (Field field : {FROM, SENDER, REPLY_TO, TO, CC, BCC})
     needs_people ? void(left.set(field)) : read(field);

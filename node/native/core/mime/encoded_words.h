@@ -1,4 +1,4 @@
-// Encoded words that keep to RFC 2047, in UTF-8 or Latin-1 (services/mime/encoded_words.py).
+// Decodes well-formed RFC 2047 encoded words in UTF-8 or Latin-1, like mime/encoded_words.py.
 #pragma once
 
 #include "charsets.h"
@@ -6,7 +6,7 @@
 
 namespace mime {
 
-// Behind its =?
+// Decodes one encoded word. The cursor must be just after its "=?".
 inline Text encoded_word(Cursor& from) {
   bool is_utf8 = from.skip("utf-8?");
   require(is_utf8 || from.skip("iso-8859-1?") || from.skip("windows-1252?"));
@@ -21,7 +21,7 @@ inline Text encoded_word(Cursor& from) {
   return text;
 }
 
-// Of printable ASCII.
+// Decodes the encoded words in a printable ASCII value. Returns nullopt if one is unsupported.
 inline optional<string> decoded(Bytes value) try {
   string text;
   for (Cursor from{value};;) {

@@ -1,5 +1,6 @@
-// Addresses, message ids and dates in their common forms (addresses.py and message_ids.py of
-// services/mime, mime/dates.py). Each reads printable ASCII, and answers nothing for another form.
+// Parses the common forms of addresses, message IDs and dates, like addresses.py, message_ids.py
+// and dates.py in mime/. Each function takes printable ASCII, and returns nullopt for any other
+// form.
 #pragma once
 
 #include "../interface.h"
@@ -13,7 +14,8 @@ constexpr size_t IDS_MAX = 100;
 constexpr size_t ID_MAX_CHARS = 512;
 constexpr size_t DATE_MAX_CHARS = 256;
 
-// name <local@domain>, "name" <local@domain>, local@domain; and alone: local@domain (name)
+// Parses a list of addresses in the forms name <local@domain>, "name" <local@domain> and
+// local@domain. The form local@domain (name) is accepted if it is the only address.
 inline optional<vector<Address>> addresses_of(Bytes value) {
   constexpr Bytes ENDS_ATOM = " \t\"<>,:;()@\\", ENDS_NAME = ENDS_ATOM.substr(2);
   vector<Address> found;
@@ -50,7 +52,7 @@ inline optional<vector<Address>> addresses_of(Bytes value) {
   return found;
 }
 
-// <one> <another>, and perhaps words behind them.
+// Parses a list of message IDs in angle brackets, which may be followed by a phrase.
 inline optional<vector<Bytes>> ids_of(Bytes value) {
   vector<Bytes> found;
   Cursor from{value};
@@ -66,12 +68,12 @@ inline optional<vector<Bytes>> ids_of(Bytes value) {
 }
 
 inline int64_t days_since_1970(int year, int month, int day) {
-  if (month <= 2) year -= 1, month += 12;  // so that a leap day ends its year
+  if (month <= 2) year -= 1, month += 12;  // The year then ends with the leap day.
   int leap_days = year / 4 - year / 100 + year / 400;
   return 365 * year + leap_days + (153 * (month - 3) + 2) / 5 + day - 719'469;
 }
 
-// Tue, 2 Mar 2010 09:41:07 +0100
+// Parses a date such as "Tue, 2 Mar 2010 09:41:07 +0100" into milliseconds since the Unix epoch.
 inline optional<int64_t> time_ms_of(Bytes value) {
   Cursor from{value};
   bool is_common = value.size() <= DATE_MAX_CHARS;

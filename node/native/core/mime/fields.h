@@ -1,4 +1,4 @@
-// Headers that are well formed, and what their MIME fields say (services/mime/fields.py).
+// Parses well-formed headers and their MIME fields, like mime/fields.py.
 #pragma once
 
 #include <array>
@@ -7,7 +7,7 @@
 
 namespace mime {
 
-// Lower than Python's limits, so that nothing is ever cut here.
+// These are lower than Python's limits, so the fast path never has to truncate anything.
 constexpr size_t USUAL_HEADER_BYTES = 64 * 1024, USUAL_LINES = 2'000, USUAL_VALUE_BYTES = 2'048;
 constexpr int USUAL_PARAMETERS = 16;
 
@@ -21,7 +21,7 @@ constexpr std::array<Bytes, FIELD_COUNT> FIELD_NAMES = {
     "content-id"};
 
 struct Header {
-  std::array<vector<string>, FIELD_COUNT> values;  // unfolded
+  std::array<vector<string>, FIELD_COUNT> values;  // The values are unfolded.
   Bytes body;
 
   bool has(Field field) const { return !values[field].empty(); }
@@ -32,7 +32,7 @@ inline bool skip_line_end(Cursor& from) { return from.skip("\r\n") || from.skip(
 inline Header read_header(Bytes part) {
   Header header;
   Cursor from{part};
-  string* value = nullptr;  // of the field that is being read, if it is wanted
+  string* value = nullptr;  // The value of the current field, or null if it is not needed.
   bool is_crlf = false;
   for (size_t number = 0;; number++) {
     Bytes line = from.take(from.rest.find('\n'));
@@ -60,7 +60,7 @@ inline Header read_header(Bytes part) {
 }
 
 struct Value {
-  string kind;  // in lower case
+  string kind;  // The first token, in lower case.
   Bytes parameters;
 };
 
@@ -100,7 +100,7 @@ inline Bytes charset_of(Bytes parameters) {
   Cursor from{parameters};
   if (!from.skip_past("charset")) return {};
   size_t start = parameters.size() - from.rest.size() - Bytes("charset").size();
-  require(!is_word(parameters.at(start - 1)) && skip_equals(from));  // a ; comes first
+  require(!is_word(parameters.at(start - 1)) && skip_equals(from));  // The text starts with ";".
   from.skip("\"");
   Bytes name = from.take_until(" \t;\"");
   require(!name.empty());

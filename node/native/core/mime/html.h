@@ -1,4 +1,4 @@
-// The first lines of HTML as they are read (_of_html in services/mime/preview.py).
+// Converts the beginning of an HTML document to plain text, like mime/preview.py.
 #pragma once
 
 #include "charsets.h"
@@ -8,7 +8,7 @@ namespace mime {
 constexpr int TOKENS_MAX = 5'000;
 constexpr size_t ENOUGH_CHARS = 384;
 
-// Behind its &. Python has the whole table of names.
+// Decodes a character reference after its "&". Uncommon names are left to Python.
 inline char32_t entity(TextCursor& from) {
   constexpr std::pair<Bytes, char32_t> NAMED[] = {
       {"nbsp", 0xa0}, {"amp", '&'},   {"lt", '<'},      {"gt", '>'},      {"quot", '"'},
@@ -35,7 +35,8 @@ inline Text unescaped(TextView escaped) {
   return text;
 }
 
-// Unicode has more letters, and more cases of some, than are known here.
+// Returns a tag name in lower case. Names with non-ASCII letters are left to Python, which knows
+// their case mappings.
 inline string tag_name(TextCursor from) {
   string name = from.skip("o:") ? "o:" : "";
   for (char32_t c : from.take_while(is_word)) name += char(lower(c));
@@ -48,7 +49,7 @@ inline void skip_rest_of_tag(TextCursor& from) {
   from.skip(">");
 }
 
-// A > in a value ends no tag.
+// Skips to the end of a tag. A ">" in a quoted value does not end it.
 inline void skip_tag(TextCursor& from) {
   for (TextCursor ahead = from; ahead.take_until("<>\""), ahead.skip("\""); from = ahead) {
     ahead.take_until("\"<");
@@ -57,7 +58,8 @@ inline void skip_tag(TextCursor& from) {
   skip_rest_of_tag(from);
 }
 
-// Behind a <: a comment, a style, a script or the like, if one begins.
+// Skips a comment or an invisible element such as a style or script, if one starts at the cursor.
+// The cursor must be just after a "<". Returns whether anything was skipped.
 inline bool skip_unread(TextCursor& from) {
   if (from.skip("!--")) return from.skip_past("-->"), true;
   string name = tag_name(from);
@@ -77,7 +79,7 @@ inline bool parts_no_words(Bytes tag) {
 }
 
 inline Text lines_of_html(TextView markup) {
-  size_t start = 0, size = 0, depth = 0;  // depth: of quotes
+  size_t start = 0, size = 0, depth = 0;  // depth is the nesting depth of blockquotes.
   for (size_t body : {markup.find(U"<body"), markup.find(U"<BODY")})
     if (body != NOT_FOUND) start = std::max(start, body);
   TextCursor from{markup.substr(start)};

@@ -1,4 +1,4 @@
-// Looks through the parts of a message for its text and for files (services/mime/preview.py).
+// Scans the parts of a message for its preview text and for attachments, like mime/preview.py.
 #pragma once
 
 #include <cstring>
@@ -10,7 +10,7 @@ namespace mime {
 constexpr int DELIMITERS_MAX = 1'000;
 constexpr int LEVELS_MAX = 16;
 
-// memmem takes linear time, whatever a sender chooses as a boundary.
+// memmem takes linear time for any boundary that a sender may choose.
 inline size_t index_of(Bytes text, Bytes part, size_t start) {
   Bytes rest = text.substr(start);
   const void* found = memmem(rest.data(), rest.size(), part.data(), part.size());
@@ -46,7 +46,7 @@ inline void skip_text_parameters(Cursor& from) {
   from.take_while([](char32_t c) { return is_blank(c) || c == ';'; });
 }
 
-// Of a part whose header says only that it is text: whether it is HTML.
+// Returns whether a text part without a file name is HTML, or nullopt for any other part.
 inline optional<bool> bare_text_is_html(Bytes part) {
   Cursor from{part};
   bool is_html = false;
@@ -69,7 +69,8 @@ class Look {
   string preview, charset;
   bool attached = false;
 
-  // within: the kind of multipart that it is in; empty for the whole message.
+  // Visits a part and its children. `parent_subtype` is the subtype of the enclosing multipart, or
+  // empty for the message itself.
   void at(const Header& part, Bytes within = "", int level = 0) {
     Value type = split_value(part, CONTENT_TYPE);
     if (Cursor kind{type.kind}; kind.skip("multipart/")) {

@@ -1,4 +1,4 @@
-// The start of a text, without quotes (services/mime/preview.py).
+// Builds a preview from the beginning of a text without its quoted lines, like mime/preview.py.
 #pragma once
 
 #include "html.h"
@@ -24,7 +24,7 @@ inline void drop_announcement(vector<TextView>& kept) {
     kept.resize(kept.size() - 2);
 }
 
-// Whether no more needs to be read.
+// Appends the unquoted lines of a text to `kept`, and returns whether they suffice for a preview.
 inline bool keep_unquoted(TextView text, vector<TextView>& kept) {
   Bytes line_end = text.find('\n') != NOT_FOUND ? "\n" : "\r";
   size_t size = 0;
@@ -83,7 +83,7 @@ inline string preview_of(const Header& part, Bytes charset, bool is_html) {
     if (keep_unquoted(text, kept) || kib * 1024 >= part.body.size()) break;
   }
   if (!kept.empty()) return shortened(kept);
-  std::replace(text.begin(), text.end(), U'>', U' ');  // it is nothing but a quote
+  std::replace(text.begin(), text.end(), U'>', U' ');  // The text is only a quote.
   return shortened({text});
 }
 

@@ -1,4 +1,4 @@
-// Undoes a Content-Transfer-Encoding (services/mime/transfer.py).
+// Decodes a Content-Transfer-Encoding, like mime/transfer.py.
 #pragma once
 
 #include "fields.h"
@@ -27,13 +27,13 @@ inline string from_quoted_printable(Bytes content) {
   return plain;
 }
 
-// -1 for what is no letter of base64.
+// Returns the value of a base64 character, or -1 if it is not in the alphabet.
 inline int base64_value(char32_t c) {
   if (is_letter(c)) return c <= 'Z' ? c - 'A' : c - 'a' + 26;
   return is_digit(c) ? int(c - '0' + 52) : c == '+' ? 62 : c == '/' ? 63 : -1;
 }
 
-// One block, with nothing before or behind it but line ends.
+// Decodes a single block of base64. Only whitespace may precede it and only line endings follow it.
 inline string from_base64(Bytes content) {
   constexpr size_t FULL_LINE_LETTERS = 16;
   Cursor from{content};
