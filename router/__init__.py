@@ -1,3 +1,3 @@
-"""Routes each request to a node. Used by the router process and by both clients."""
+"""The routing of requests to nodes, which the router process and both clients share."""
 
 import mailraft.wire  # noqa: F401 (installs the import names of earlier releases)

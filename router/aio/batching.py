@@ -1,9 +1,10 @@
-"""Many callers, few calls: what is bound for one node travels together, in a lane.
+"""Batch queues, which combine the requests of many callers to one node into few gRPC calls.
 
-A gRPC call costs a Python server about 0.3 ms whatever it carries. An idle lane sends at once (what
-is submitted in one turn of the event loop goes together); while its calls are in flight, what
-arrives forms the next one. So a batch grows with the load and no item waits for a timer. What was
-answered is taken by its callers before the next call goes: what they ask next goes along.
+A gRPC call has a high fixed cost in a Python server, whatever it carries. An idle queue sends
+immediately, together with all items submitted in the same event loop iteration. While its calls are
+in flight, new items accumulate into the next batch. Batches therefore grow with the load, and no
+item waits for a timer. Callers receive their responses before the next call starts, so their
+follow-up requests can join that call.
 """
 
 from __future__ import annotations
@@ -31,30 +32,34 @@ from mailraft.wire import errors, limits, tracing
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
-# What may travel together: small calls of one level (goals.level_of), since those beside a call
-# wait for what it waits for; or deliveries with the same WriteOptions, serialized.
+# Items can share a batch if they have the same key. For small calls, the key encodes the read
+# consistency or write acknowledgement level, because a batch is as slow as its slowest item. For
+# deliveries, the key is the serialized WriteOptions.
 Kind = int | bytes
 
-# Two calls: while the server works on one, the next is on its way.
+# With two calls in flight, the next batch is in transit while the server works on the first.
 CALLS_IN_FLIGHT_MAX = 2
 BATCH_ITEMS_MAX = limits.DELIVERIES_PER_CALL_MAX
 BATCH_BYTES_MAX = 1024 * 1024
-# Recipients of a DeliverMessages call, or so many targets for each: what a node takes.
+# A node limits the recipients and the target mailboxes of one DeliverMessages call. One unit stands
+# for one recipient or for TARGETS_PER_UNIT target mailboxes.
 BATCH_UNITS_MAX = limits.RECIPIENTS_PER_CALL_MAX
 TARGETS_PER_UNIT = limits.TARGETS_PER_CALL_MAX // BATCH_UNITS_MAX
-# A delivery to one recipient, with all the targets that it may have: those are not counted, since
-# nearly all deliveries are such, and a full batch of them is within the limit.
+# A delivery to one recipient is charged for the maximum number of target mailboxes, which avoids
+# counting them. Nearly all deliveries have one recipient, and a full batch of them is still within
+# the limit.
 UNITS_OF_ONE = limits.TARGETS_PER_MESSAGE_MAX // TARGETS_PER_UNIT
-# What may wait here for its turn; past it callers get OVERLOADED.
+# When a queue reaches either of these limits, new items are rejected with OVERLOADED.
 WAITING_ITEMS_MAX = 8_192
 WAITING_BYTES_MAX = 64 * 1024 * 1024
-# A call that takes longer holds up nothing behind it: one that may wait for replicas, any other.
+# A call that has run this long no longer blocks the next batch. The first value applies to calls
+# that may wait for replicas, and the second to all other calls.
 WAITS_S, BUSY_S = 0.2, 1.0
-# The call's own deadline passes first: its error says more.
+# This delay lets the gRPC call's own deadline expire first, because its error is more specific.
 DEADLINE_GRACE_S = 0.05
-# How a node refuses a whole call, before it does anything, for what one item in it asks.
+# With these errors a node rejects a whole batch, before executing any of it, because of one item.
 REFUSED_FOR_ONE = (errors.InvalidArgumentError, errors.LimitReachedError)
-# Idle lanes are dropped when there are more than this; they cost nothing to make again.
+# Idle queues are dropped when there are this many queues. They are cheap to create again.
 LANES_KEPT = 512
 
 _DELIVER = METHODS["/mailraft.v1.MessageService/DeliverMessages"]
@@ -63,7 +68,7 @@ _EXECUTE = METHODS["/mailraft.v1.BatchService/Execute"]
 
 @dataclass(slots=True, eq=False)
 class Waiting(Generic[Item, Result]):
-    """An item in a lane."""
+    """An item in a batch queue, together with the future that receives its result."""
 
     item: Item
     size_bytes: int
@@ -75,7 +80,7 @@ class Waiting(Generic[Item, Result]):
 
 @dataclass(slots=True)
 class LaneCounts:
-    """For metrics and tests."""
+    """Counters of batched calls and their items, for metrics and tests."""
 
     calls: int = 0
     items: int = 0
@@ -85,17 +90,19 @@ class LaneCounts:
 
 @dataclass(slots=True)
 class Lane(Generic[Item, Result]):
-    """One lane to one node.
+    """A queue that collects items for one node and sends them in batches.
 
-    `send` gets items and the latest of their deadlines, and answers in the order of the items. When
-    it raises, every item of its batch gets that error; but what was refused for one of them
-    (REFUSED_FOR_ONE) is sent again in halves, until that one is alone.
+    `send` receives the items of a batch and a deadline, and returns the results in the order of the
+    items. If it raises an error, every item of the batch gets that error. The exception is an error
+    that a single item may have caused (SINGLE_ITEM_REJECTIONS): the batch is then split in halves
+    and sent again until that item is isolated.
 
-    While a call is on its way another goes beside it once it carries as much: halves would cost
-    twice as much, and one caller or a few do not wait for each other.
+    While a call is in flight, a second call starts only when it would carry at least as many items.
+    Smaller batches would multiply the cost per item, yet a few callers never wait for each other.
 
-    waits: for replicas, so that an answer may come no sooner than the call's deadline. That is the
-    earliest of those of the items, without what has less than half as long as others.
+    The deadline of a batch is normally the latest deadline of its items. If `waits_for_replicas` is
+    set, the node may respond only at the deadline, so the earliest deadline is used instead,
+    ignoring items that have less than half as much time left as the latest one.
     """
 
     send: Callable[[Sequence[Item], float], Awaitable[Sequence[Result]]]
@@ -106,12 +113,14 @@ class Lane(Generic[Item, Result]):
     counts: LaneCounts = field(default_factory=LaneCounts)
     _queue: deque[Waiting[Item, Result]] = field(default_factory=deque)
     _waiting_bytes: int = 0
-    _in_flight: dict[asyncio.Task[None], int] = field(default_factory=dict)  # how many items each
+    # The value is the batch size.
+    _in_flight: dict[asyncio.Task[None], int] = field(default_factory=dict)
     _scheduled: bool = False
-    _loop: asyncio.AbstractEventLoop | None = None  # to look it up takes a system call
+    # This is cached because a lookup makes a system call.
+    _loop: asyncio.AbstractEventLoop | None = None
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
-    # What has no result yet, as it came, and the one timer for all: it goes off for the first
-    # deadline. A timer for each item would cost it more than its place in a batch.
+    # These are the items without a result, in arrival order. They share one timer, which fires at
+    # the earliest deadline, because a timer per item would cost more than batching the item does.
     _open: dict[Waiting[Item, Result], None] = field(default_factory=dict)
     _timer: asyncio.TimerHandle | None = None
     _timer_s: float = math.inf
@@ -122,17 +131,22 @@ class Lane(Generic[Item, Result]):
 
     @property
     def load(self) -> int:
-        """Items that wait, and calls in flight."""
+        """The number of queued items plus the number of calls in flight."""
         return len(self._queue) + len(self._tasks)
 
     async def submit(
         self, item: Item, size_bytes: int, deadline_s: float, *, units: int = 1
     ) -> Result:
-        """The result of one item; deadline_s is on the event loop's clock.
+        """Queue one item and return its result.
 
-        Raises OverloadedError when too much waits already, DeadlineExceededError when the time was
-        over before it was sent (nothing was done), NoAnswerError when it was over later, else what
-        `send` raises.
+        `deadline_s` is on the event loop's clock.
+
+        Raises:
+            OverloadedError: The queue is full.
+            DeadlineExceededError: The deadline expired before the item was sent, so it had no
+                effect.
+            NoAnswerError: The deadline expired after the item was sent.
+            MailraftError: The `send` function failed.
         """
         waiting = self.put(item, size_bytes, deadline_s, units)
         try:
@@ -143,7 +157,10 @@ class Lane(Generic[Item, Result]):
     def put(
         self, item: Item, size_bytes: int, deadline_s: float, units: int
     ) -> Waiting[Item, Result]:
-        """The first half of `submit`; `result` or `leave` has to follow."""
+        """Queue one item without waiting for its result.
+
+        The caller must call `discard` afterwards.
+        """
         loop = self._loop = self._loop or asyncio.get_running_loop()
         done: asyncio.Future[Result] = loop.create_future()
         waiting = Waiting(item, size_bytes, units, deadline_s, done)
@@ -152,7 +169,9 @@ class Lane(Generic[Item, Result]):
             or self._waiting_bytes + size_bytes > WAITING_BYTES_MAX
         ):
             self.counts.refused += 1
-            full = errors.OverloadedError(f"{len(self._queue)} items wait for this node")
+            full = errors.OverloadedError(
+                f"the request queue for this node is full ({len(self._queue)} items are waiting)"
+            )
             waiting.done.set_exception(full)
             return waiting
         self._queue.append(waiting)
@@ -165,12 +184,12 @@ class Lane(Generic[Item, Result]):
         return waiting
 
     def leave(self, waiting: Waiting[Item, Result]) -> None:
-        """Nobody waits for it any more. If it is not sent yet, it will not be."""
+        """Stop tracking an item whose caller no longer waits. An unsent item is never sent."""
         waiting.done.cancel()
         self._open.pop(waiting, None)
 
     def _watch(self, deadline_s: float) -> None:
-        """Have what is too late by this deadline ended."""
+        """Set the timer that fails all items whose deadline is `deadline_s` or earlier."""
         if self._timer is not None:
             self._timer.cancel()
         at = asyncio.get_running_loop().call_at
@@ -183,9 +202,11 @@ class Lane(Generic[Item, Result]):
                 continue
             if waiting.deadline_s <= passed_s:
                 waiting.done.set_exception(
-                    NoAnswerError("no answer in time")
+                    NoAnswerError("the node did not respond before the timeout")
                     if waiting.sent
-                    else errors.DeadlineExceededError(f"{self.load} items were before it")
+                    else errors.DeadlineExceededError(
+                        f"the deadline expired in the request queue, behind {self.load} other items"
+                    )
                 )
             else:
                 self._timer_s = min(self._timer_s, waiting.deadline_s)
@@ -193,7 +214,7 @@ class Lane(Generic[Item, Result]):
             self._watch(self._timer_s)
 
     async def close(self) -> None:
-        """Fail what waits, and wait for what is in flight."""
+        """Fail all queued items, and wait for the calls that are in flight."""
         while self._queue:
             waiting = self._queue.popleft()
             if not waiting.done.done():
@@ -206,7 +227,7 @@ class Lane(Generic[Item, Result]):
             self._timer, self._timer_s = None, math.inf
 
     def _schedule(self) -> None:
-        # Not at once: what else is submitted in this turn of the loop goes along.
+        # Sending is deferred so that all items submitted in this loop iteration join the batch.
         if self._queue and not self._scheduled and self._may_start():
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._start)
@@ -235,7 +256,7 @@ class Lane(Generic[Item, Result]):
         self._tasks.discard(task)
 
     def _let_by(self, task: asyncio.Task[None] | None) -> None:
-        """Nobody waits for this call any more."""
+        """Stop counting a call as in flight, so that the next batch can start."""
         if task is not None and self._in_flight.pop(task, 0):
             self._schedule()
 
@@ -253,7 +274,7 @@ class Lane(Generic[Item, Result]):
                 break
             self._queue.popleft()
             self._waiting_bytes -= first.size_bytes
-            if first.done.done():  # its caller has gone
+            if first.done.done():  # The caller no longer waits for this item.
                 continue
             if first.deadline_s <= now_s:
                 first.done.set_exception(errors.DeadlineExceededError())
@@ -271,7 +292,9 @@ class Lane(Generic[Item, Result]):
         try:
             results = await self.send([waiting.item for waiting in batch], self._until_s(batch))
             if len(results) != len(batch):
-                raise errors.InternalError(f"{len(results)} results for {len(batch)} items")
+                raise errors.InternalError(
+                    f"the server returned {len(results)} results for {len(batch)} items"
+                )
             for waiting, result in zip(batch, results, strict=True):
                 if not waiting.done.done():
                     waiting.done.set_result(result)
@@ -289,7 +312,7 @@ class Lane(Generic[Item, Result]):
             self._let_by(asyncio.current_task())
 
     def _halve(self, batch: list[Waiting[Item, Result]]) -> None:
-        """Send each half again. Together, since either may wait for replicas."""
+        """Send both halves of a batch again, concurrently because either may wait for replicas."""
         half = len(batch) // 2
         for part in (batch[:half], batch[half:]):
             if left := [waiting for waiting in part if not waiting.done.done()]:
@@ -299,20 +322,22 @@ class Lane(Generic[Item, Result]):
         latest_s = max(waiting.deadline_s for waiting in batch)
         if not self.waits:
             return latest_s
-        # One that waited here until its time was nearly over may not take that of the others.
+        # An item whose time has nearly run out in the queue must not shorten the time of the
+        # others.
         half_s = (time.monotonic() + latest_s) / 2
         return min(each.deadline_s for each in batch if each.deadline_s >= half_s)
 
     def _fail(self, batch: list[Waiting[Item, Result]], error: errors.MailraftError) -> None:
         for waiting in batch:
             if not waiting.done.done():
-                # Each its own: raising one object in many tasks would grow its traceback.
+                # Each item gets a copy, because raising one exception in many tasks would grow its
+                # traceback.
                 waiting.done.set_exception(copy.copy(error))
 
 
 @dataclass(slots=True)
 class Small:
-    """A small unary call on its way into a batch."""
+    """A small unary call that can be sent as one item of a batch."""
 
     method: Method
     request: Message
@@ -321,20 +346,22 @@ class Small:
 
 
 class Lanes:
-    """Every lane, by node and by what may travel together.
+    """All batch queues of a dispatcher, indexed by node and by the kind of item that they carry.
 
-    A shard in trouble gets lanes of its own for a while: a call whose answer hangs on one shard
-    would hold up every other item that travels with it.
+    A shard that recently timed out gets separate queues for a while, because a batch that hangs on
+    one shard would delay all its other items.
     """
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
         self._lanes: dict[Any, Lane[Any, Any]] = {}
-        self.counts = LaneCounts()  # of all lanes together, also of those that are dropped
+        self.counts = LaneCounts()  # These totals include queues that have been dropped.
 
     def of(self, place: Place, goal: Goal, timeout_s: float, kind: Kind) -> Lane[Any, Any]:
-        """The lane to a node for items of one kind that wait for replicas about as long. It answers
-        a Delivery with its result, a Small with its response or its error.
+        """Return the queue to a node for items with the same batch key and a similar timeout.
+
+        The result of a Delivery is its DeliveryResult. The result of a SmallCall is its response or
+        its error.
         """
         alone = goal.shard if self._nodes.balancer.in_trouble(goal.shard) else None
         patience = patience_of(timeout_s) if goal.whole_time else None
@@ -353,7 +380,7 @@ class Lanes:
         for lane in list(self._lanes.values()):
             await lane.close()
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- sending a batch -------------------------------------------------------------------------
 
     async def _deliver(
         self,
@@ -410,22 +437,24 @@ class Lanes:
 
 
 def kind_of(write_options: common_pb2.WriteOptions | None) -> Kind:
-    """Of a delivery."""
+    """Return the batch key of a delivery, which is its serialized write options."""
     return b"" if write_options is None else write_options.SerializeToString()
 
 
 def units_of(delivery: delivery_pb2.Delivery) -> int:
-    """How much of a call a delivery to several recipients takes up (BATCH_UNITS_MAX)."""
+    """Return how many of a batch's BATCH_UNITS_MAX units a delivery to several recipients uses."""
     recipients = delivery.recipients[:]
     targets = sum([len(each.targets) for each in recipients])
     return max(len(recipients), -(-targets // TARGETS_PER_UNIT))
 
 
 def _opened(result: batch_pb2.BatchResult) -> Message | errors.MailraftError:
-    """The response in a batch's result, or its error."""
+    """Return the response or the error that one result of a batch contains."""
     field = result.WhichOneof("result")
     if field is None:
-        return errors.UnimplementedError("the server answered with a kind that is not known here")
+        return errors.UnimplementedError(
+            "the server returned a type of batch result that this release does not know"
+        )
     if field == "error":
         return errors.from_status(result.error)
     response: Message = getattr(result, field)

@@ -1,6 +1,7 @@
-"""Prometheus metrics of how a router, or a client that registers them, reaches the nodes.
+"""Prometheus metrics about the calls that a router or a client sends to the nodes.
 
-Read when it is asked for. Needs prometheus-client, which is no part of the base install.
+The values are read at scrape time. This module needs prometheus-client, which is not part of the
+base install.
 """
 
 from __future__ import annotations
@@ -15,8 +16,10 @@ from mailraft.router.aio.dispatch import Dispatcher
 
 
 class DispatchCollector(Collector):
-    """Of one dispatcher; None as long as there is none. `prefix`: mailraft_router, or
-    mailraft_client.
+    """A Prometheus collector for the batching, retry and hedging counters of one dispatcher.
+
+    `dispatcher` returns the dispatcher, or None while the client is not connected. `prefix` starts
+    every metric name and is either mailraft_router or mailraft_client.
     """
 
     def __init__(
@@ -28,24 +31,31 @@ class DispatchCollector(Collector):
         dispatcher = self._dispatcher()
         lanes = LaneCounts() if dispatcher is None else dispatcher.lanes.counts
         epoch = 0 if dispatcher is None else dispatcher.table.epoch
-        yield self._counter("batch_calls", "Calls that carried coalesced items.", lanes.calls)
+        yield self._counter("batch_calls", "Number of batched calls sent to nodes.", lanes.calls)
         yield self._counter(
             "batch_items",
-            "Deliveries and reads that travelled in them; by batch_calls: the size of a batch.",
+            "Number of deliveries and small calls sent in batches. Divide by batch_calls "
+            "for the mean batch size.",
             lanes.items,
         )
-        yield self._counter("batch_refused", "Items refused: too much waited.", lanes.refused)
-        yield self._gauge("batch_items_max", "Items of the largest batch so far.", lanes.largest)
+        yield self._counter(
+            "batch_refused",
+            "Number of items rejected because a batch queue was full.",
+            lanes.refused,
+        )
+        yield self._gauge(
+            "batch_items_max", "Number of items in the largest batch so far.", lanes.largest
+        )
         if dispatcher is not None:
             yield from self._extra_calls(dispatcher)
-        yield self._gauge("map_epoch", "Of the cluster map in use.", epoch)
+        yield self._gauge("map_epoch", "Epoch of the cluster map in use.", epoch)
 
     def _extra_calls(self, dispatcher: Dispatcher) -> Iterable[Metric]:
         balancer = dispatcher.nodes.balancer
         retried, hedging = balancer.retries, balancer.hedging
         retries = CounterMetricFamily(
             f"{self._prefix}_retries",
-            "Tries after the first of a call, by why the one before failed.",
+            "Number of retries, by the reason why the previous attempt failed.",
             labels=("reason",),
         )
         for reason, count in retried.reasons.items():
@@ -53,19 +63,27 @@ class DispatchCollector(Collector):
         yield retries
         yield self._counter(
             "retries_refused",
-            "Calls that ended without another try: the budget was spent.",
+            "Number of calls that were not retried because the retry budget was exhausted.",
             retried.budget.refused,
         )
-        yield self._counter("hedges", "Slow reads that were asked twice.", hedging.budget.spent)
-        yield self._counter("hedges_won", "Of them the second replica was first.", hedging.won)
+        yield self._counter(
+            "hedges",
+            "Number of slow reads that were also sent to a second replica.",
+            hedging.budget.spent,
+        )
+        yield self._counter(
+            "hedges_won",
+            "Number of hedged reads in which the second replica responded first.",
+            hedging.won,
+        )
         yield self._counter(
             "hedges_refused",
-            "Slow reads that were not: the budget was spent.",
+            "Number of slow reads that were not hedged because the hedging budget was exhausted.",
             hedging.budget.refused,
         )
         yield self._counter(
             "stale_routes",
-            "Calls that a node refused because its map is newer.",
+            "Number of calls that a node rejected because it has a newer cluster map.",
             balancer.stale_routes,
         )
 

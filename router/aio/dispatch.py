@@ -1,13 +1,15 @@
-"""A request in, the answer of the right node out: what the router and AsyncClient have in common.
-Carries out what a Call says (mailraft.router.core.call).
+"""The asyncio dispatcher, which sends each request to the right node and returns the response.
+
+The router process and AsyncClient both use it. It executes the steps that a RoutedCall
+(mailraft.router.core.call) prescribes.
 
     dispatcher = await Dispatcher.connect(["127.0.0.1:7400"], Credentials("certs", "client"))
     result = await dispatcher.deliver(delivery, write_options, deadline_s)
-    response = await dispatcher.unary(method_of(request), request, deadline_s)
-    async for part in dispatcher.stream(method_of(request), request): ...
+    response = await dispatcher.unary(method, request, deadline_s)
+    async for response in dispatcher.stream(method, request): ...
 
-Deadlines are absolute, by time.monotonic() (as the event loop's clock is); None: the default of the
-API. Everything raises errors of mailraft.wire.errors.
+Deadlines are absolute values of time.monotonic(), which is also the event loop's clock. None
+selects the API's default deadline. All methods raise the errors of mailraft.wire.errors.
 """
 
 from __future__ import annotations
@@ -50,9 +52,9 @@ from mailraft.wire import batch_limit, errors, limits, tracing
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire.server import access
 
-# Streams have no deadline; their first part has one, so that a dead node is left for another.
+# A stream has no deadline by default, but its first response has, so that a dead node is skipped.
 STREAM_START_S = 10.0
-# Above this a request travels alone.
+# A request larger than this is never batched.
 SMALL_REQUEST_MAX_BYTES = 64 * 1024
 
 Answer = TypeVar("Answer")
@@ -60,11 +62,19 @@ Send = Callable[[Ask], Coroutine[Any, Any, Answer]]
 
 
 class Dispatcher:
-    """Finds the node for each request, batches, retries what is safe; bounded everywhere.
+    """A dispatcher that routes requests to nodes, batches them, and retries them when that is safe.
 
-    cluster_map: to route by at first. refresh: where newer ones come from; without it any node is
-    asked. zone: whose replicas are near. direct: False if the map's nodes are routers, which find
-    the right node by themselves. pool: connections that are there already.
+    All of its queues and retries are bounded.
+
+    Args:
+        cluster_map: The initial cluster map.
+        credentials: The credentials for connections to the nodes.
+        refresh: A function that fetches a newer map. By default, the nodes are queried.
+        capabilities: The response to GetCapabilities. By default, a node is queried.
+        zone: The zone whose replicas are preferred for reads.
+        direct: False if the nodes of the map are routers, which forward each request themselves.
+        pool: An existing connection pool to use.
+        seeds: Addresses to query for the map if none of the known nodes has a newer one.
     """
 
     def __init__(
@@ -97,8 +107,9 @@ class Dispatcher:
         zone: str = "",
         direct: bool = True,
     ) -> Dispatcher:
-        """Route by the map of the first server that answers, node or router. Not `direct`: have
-        these servers, routers, pass everything on.
+        """Return a dispatcher that uses the cluster map of the first node or router that responds.
+
+        If `direct` is False, the addresses are routers, and every request is sent through them.
         """
         pool = Pool(credentials)
         try:
@@ -117,8 +128,8 @@ class Dispatcher:
             raise
 
     async def close(self) -> None:
-        """End every call and connection."""
-        await self.nodes.close()  # first, since the lanes wait for what is in flight
+        """Cancel all calls and close all connections."""
+        await self.nodes.close()  # This comes first, because the queues wait for their calls.
         await self.lanes.close()
         self._fast_path.close()
 
@@ -130,7 +141,10 @@ class Dispatcher:
         write_options: common_pb2.WriteOptions | None = None,
         deadline_s: float | None = None,
     ) -> delivery_pb2.DeliveryResult:
-        """An answer for each recipient, in order; what went wrong for one is in its answer."""
+        """Deliver a message and return one result per recipient, in order.
+
+        A failure for one recipient is reported in that recipient's result and is not raised.
+        """
         end_s, topology, first = _end_s(deadline_s), self.table.topology, None
         recipients = delivery.recipients
         if len(recipients) == 1:
@@ -155,7 +169,9 @@ class Dispatcher:
     async def unary(
         self, method: Method, request: Message, deadline_s: float | None = None
     ) -> Message:
-        """The response to any unary call of the API."""
+        """Send any unary request of the API and return its response, retrying until the
+        deadline.
+        """
         end_s = _end_s(deadline_s)
         if not method.coalesced and self._direct:
             if isinstance(request, delivery_pb2.DeliverMessagesRequest):
@@ -176,10 +192,10 @@ class Dispatcher:
     async def stream(
         self, method: Method, request: Message, deadline_s: float | None = None
     ) -> AsyncGenerator[Message, None]:
-        """The responses of a server-streaming call.
+        """Yield the responses of a server-streaming call.
 
-        Another node is tried only before the first response; later a broken stream is an
-        UnavailableError, and the caller resumes where it is.
+        Another node is tried only before the first response. If the stream breaks later,
+        UnavailableError is raised and the caller must resume from its own position.
         """
         nodes = self.nodes
         if isinstance(request, cluster_pb2.WatchClusterMapRequest):
@@ -195,12 +211,14 @@ class Dispatcher:
             node = nodes.pool.node(ask.place.address, streams=True)
             responses = node.stream(method, request, left_s, metadata)
             try:
-                # One may be silent until something happens.
+                # WatchShard may send nothing until the shard changes.
                 async with asyncio.timeout(None if method.name == "WatchShard" else ask.timeout_s):
                     return responses, await anext(responses, None)
             except TimeoutError:
                 await responses.aclose()
-                raise NoAnswerError("the stream did not begin in time") from None
+                raise NoAnswerError(
+                    "the node did not start the stream before the timeout"
+                ) from None
 
         goal = self._find_destination(self.table.topology, method, request)
         call = Call(nodes.balancer, goal, end_s, stream=True)
@@ -210,15 +228,17 @@ class Dispatcher:
                 yield response
                 response = await anext(responses, None)
         except LostError as error:
-            raise errors.ShuttingDownError(f"the stream broke: {error.message}") from None
+            raise errors.ShuttingDownError(f"the stream was interrupted: {error.message}") from None
         finally:
             await responses.aclose()
 
     async def run(
         self, call: Call, send: Send[Answer], begun: BatchedAttempt | None = None
     ) -> Answer:
-        """The answer to a call, after as many tries as it takes. `send` is one try; if one is
-        `begun`, the first `send` awaits that.
+        """Execute the steps of `call` until it succeeds or fails, and return its result.
+
+        `send` makes one attempt. If `adopted` is given, that attempt is already in flight, and the
+        first call of `send` must wait for it instead of sending again.
         """
         nodes = self.nodes
         step = (
@@ -248,7 +268,7 @@ class Dispatcher:
                     await nodes.refresh(timeout_s)
             step = call.next()
 
-    # ---- to one node -----------------------------------------------------------------------------
+    # ---- calls to one shard ----------------------------------------------------------------------
 
     async def _ask(self, method: Method, request: Message, end_s: float) -> Message:
         topology = self.table.topology
@@ -276,7 +296,7 @@ class Dispatcher:
     async def _keep_asking(
         self, call: Call, asked: Small, level: int | None, begun: BatchedAttempt | None
     ) -> Any:
-        """level: of its lane; None: it travels alone."""
+        """Run a small call with retries. A `level` of None means that the call is not batched."""
         nodes, goal, balancer = self.nodes, call.goal, self.nodes.balancer
 
         async def send(ask: Ask) -> Any:
@@ -332,8 +352,10 @@ class Dispatcher:
             part.failed(error)
 
     async def _ask_two(self, call: Call, first: Ask, send: Send[Answer]) -> Answer:
-        """The first answer of a replica or, once it takes long, of a second one as well. Raises the
-        error of the first when both have failed. What is not needed is cancelled.
+        """Send a read, send it to a second replica if it is slow, and return the first response.
+
+        The slower attempt is cancelled. If both replicas fail, the error of the first replica is
+        raised.
         """
         second: asyncio.Task[Answer] | None = None
 
@@ -346,13 +368,14 @@ class Dispatcher:
 
         def second_is_done(done: asyncio.Task[Answer]) -> None:
             if not done.cancelled() and done.exception() is None:
-                wait.end(NoAnswerError("another replica was faster"))
+                wait.end(NoAnswerError("another replica responded first"))
 
         assert first.patience_s is not None
         timer = asyncio.get_running_loop().call_later(first.patience_s, ask_second)
         wait = Interrupt({})
         try:
-            # In the caller's own task: another would cost more than the read's place in a batch.
+            # The first attempt runs in the caller's task, because a new task costs more than a
+            # batched read.
             with wait:
                 return await send(first)
         except errors.MailraftError:
@@ -369,7 +392,7 @@ class Dispatcher:
             if second is not None:
                 second.cancel()
 
-    # ---- to several ------------------------------------------------------------------------------
+    # ---- calls to several shards -----------------------------------------------------------------
 
     async def _deliver_all(
         self, request: delivery_pb2.DeliverMessagesRequest, end_s: float
@@ -377,7 +400,7 @@ class Dispatcher:
         _check_count("deliveries", len(request.deliveries), limits.DELIVERIES_PER_CALL_MAX)
         recipients = sum(len(delivery.recipients) for delivery in request.deliveries)
         if recipients > limits.RECIPIENTS_PER_CALL_MAX:
-            what = f"at most {limits.RECIPIENTS_PER_CALL_MAX} recipients in all"
+            what = f"must have at most {limits.RECIPIENTS_PER_CALL_MAX} recipients in total"
             raise errors.BadFieldError(f"deliveries: {what}", fields={"deliveries": what})
         write_options = request.write_options if request.HasField("write_options") else None
         results = await _together(
@@ -404,7 +427,7 @@ class Dispatcher:
     async def _execute_one(self, item: batch_pb2.BatchItem, end_s: float) -> batch_pb2.BatchResult:
         field = item.WhichOneof("request")
         if field is None:
-            error = errors.BadFieldError(fields={"items": "an item without a request"})
+            error = errors.BadFieldError(fields={"items": "every item must contain a request"})
             return batch_pb2.BatchResult(error=error.to_status())
         try:
             response = await self.unary(batched_method(field), getattr(item, field), end_s)
@@ -439,7 +462,7 @@ async def _together(calls: Iterable[Coroutine[Any, Any, Answer]]) -> list[Answer
 
 def _check_count(field: str, count: int, maximum: int) -> None:
     if not 1 <= count <= maximum:
-        raise errors.BadFieldError(fields={field: f"1 to {maximum}, not {count}"})
+        raise errors.BadFieldError(fields={field: f"must have 1 to {maximum} entries, not {count}"})
 
 
 def _end_s(deadline_s: float | None) -> float:

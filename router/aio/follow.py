@@ -1,4 +1,4 @@
-"""Follows the cluster map at one node at a time, so that a router knows before a call fails."""
+"""A subscription to cluster map updates, which informs a router of changes before calls fail."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from mailraft.router.core.methods import METHODS
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 
-HEARTBEAT_MAX_S = 30.0  # twice what WatchClusterMap promises
+HEARTBEAT_MAX_S = 30.0  # This is twice the heartbeat interval of WatchClusterMap.
 RETRY_S = 0.5
 
 _WATCH = METHODS["/mailraft.v1.ClusterService/WatchClusterMap"]
 
 
 async def follow(nodes: Nodes) -> None:
-    """Install newer maps and leader hints as some node sends them. Until cancelled."""
+    """Watch the cluster map at one node at a time and install its updates, until cancelled."""
     while True:
-        # The next node may do better; calls go on with the map there is.
+        # After a failure another node is tried. Meanwhile, calls use the current map.
         with suppress(errors.MailraftError, TimeoutError, ValueError):
             await _watch_one(nodes)
         await asyncio.sleep(RETRY_S)
@@ -33,7 +33,7 @@ async def _watch_one(nodes: Nodes) -> None:
     updates = node.stream(_WATCH, request, None, ())
     try:
         while True:
-            # Not wait_for, which may swallow a cancellation in Python 3.11.
+            # asyncio.wait_for is avoided because it can lose a cancellation in Python 3.11.
             async with asyncio.timeout(HEARTBEAT_MAX_S):
                 update = await anext(updates, None)
             if update is None:
@@ -45,7 +45,7 @@ async def _watch_one(nodes: Nodes) -> None:
 
 
 def _map_of(nodes: Nodes, update: cluster_pb2.WatchClusterMapResponse) -> cluster_pb2.ClusterMap:
-    """The new map, or the leaders alone, as a map that says no more."""
+    """Return the cluster map of an update, or a partial map with only the update's leader hints."""
     if update.HasField("map"):
         return update.map
     return cluster_pb2.ClusterMap(

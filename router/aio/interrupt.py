@@ -1,4 +1,4 @@
-"""A wait that others can end."""
+"""A context manager that lets one task interrupt another task's wait with an error."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from mailraft.wire import errors
 
 
 class Interrupt(AbstractContextManager["Interrupt"]):
-    """Around what a task awaits, which `end` has raise an error instead.
+    """A context in which the current task can be interrupted with an error by a call to
+    `interrupt`.
 
-    among: all that wait for the same, each with when it began. loop: the running one, if it is
-    known; to look it up takes a system call.
+    It cancels the task as asyncio.timeout does, but it needs no timer. A timer per call would cost
+    more than all other routing work for a delivery.
 
-    Does it as asyncio.timeout does, without a timer: one for each call would cost a delivery more
-    than its way through the rest of the router.
+    Args:
+        registry: The dictionary that lists this context, with `started_s`, while it is entered.
+        started_s: The time at which the wait began.
+        loop: The running event loop, if known. Passing it saves a system call.
     """
 
     __slots__ = ("_among", "_began_s", "_cancelling", "_error", "_loop", "_task")
@@ -29,7 +32,8 @@ class Interrupt(AbstractContextManager["Interrupt"]):
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         self._among, self._began_s, self._loop = among, began_s, loop
-        self._error: errors.MailraftError | None = None  # None: nobody has ended it
+        # This is None until the wait is interrupted.
+        self._error: errors.MailraftError | None = None
 
     def __enter__(self) -> Self:
         task = asyncio.current_task(self._loop) or asyncio.current_task()
@@ -39,7 +43,10 @@ class Interrupt(AbstractContextManager["Interrupt"]):
         return self
 
     def end(self, error: errors.MailraftError) -> None:
-        """Nobody needs to wait any more. Does nothing once the block is left."""
+        """Make the waiting task raise `error`.
+
+        This has no effect after the context has been exited.
+        """
         if self in self._among and self._error is None:
             self._error = error
             self._task.cancel()
@@ -47,7 +54,9 @@ class Interrupt(AbstractContextManager["Interrupt"]):
     def __exit__(
         self, kind: type[BaseException] | None, _: object, __: TracebackType | None
     ) -> None:
-        """Takes the place of the cancellation that `end` has caused, and of no other."""
+        """Replace the cancellation caused by `interrupt` with its error, and let other ones
+        propagate.
+        """
         del self._among[self]
         if self._error is not None:
             last = self._task.uncancel() <= self._cancelling

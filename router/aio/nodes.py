@@ -1,4 +1,4 @@
-"""What is known of a cluster's nodes: the map, kept new, and who leads if a leader is silent."""
+"""The asyncio driver for refreshing the cluster map and probing unresponsive leaders."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from mailraft.wire.metadata import EPOCH_KEY
 
 Result = TypeVar("Result")
 Refresh = Callable[[], Awaitable[cluster_pb2.ClusterMap]]
-_Leader = tuple[int, str]  # of a shard, and its address
+_Leader = tuple[int, str]  # This is a shard and the address of its leader.
 
 
 class Nodes:
-    """Shared by everything that calls nodes.
+    """The cluster map, load balancer and connections that all calls of one dispatcher share.
 
-    refresh: fetches a newer map; without it any node is asked. zone: whose replicas are near; "":
-    none is.
+    `refresh` fetches a newer map; by default, the nodes and then the `seeds` are queried. Reads
+    prefer the replicas in `zone`, unless it is empty.
     """
 
     def __init__(
@@ -55,19 +55,21 @@ class Nodes:
         self._policy = MapRefresh(self.balancer, seeds)
         self._table_changed = asyncio.Event()
         self.table.on_change = self._notify_table_changed
-        # Calls that wait for a leader, with when they began. What looks after them: one timer a
-        # leader, or the task that asks its peers.
+        # For each leader, _waiting holds the calls that wait for it, with their start times.
+        # _monitors holds the timer that checks these calls, or the task that probes the leader.
         self._waiting: dict[_Leader, dict[Interrupt, float]] = {}
         self._watching: dict[_Leader, asyncio.TimerHandle | asyncio.Task[None]] = {}
         self.closed = False
 
     def metadata(self) -> Metadata:
-        """What goes along with every call."""
+        """Return the gRPC metadata for every call to a node, which is the epoch of the cluster
+        map.
+        """
         epoch = self.table.epoch
         return ((EPOCH_KEY, str(epoch)),) if epoch else ()
 
     async def close(self) -> None:
-        """End every connection, and with them the calls."""
+        """Close all connections, which also ends the calls that use them."""
         self.closed = True
         ending = [each for each in self._watching.values() if isinstance(each, asyncio.Task)]
         if self._refreshing is not None:
@@ -81,18 +83,23 @@ class Nodes:
     # ---- the cluster map -------------------------------------------------------------------------
 
     async def refresh(self, timeout_s: float = REFRESH_TIMEOUT_S) -> None:
-        """Have a newer map if there is one. Never raises: calls go on with the old one."""
+        """Install a newer cluster map if one arrives within `timeout_s`. Failures are ignored."""
         self._begin_refresh()
         if self._refreshing is not None:
             await asyncio.wait((self._refreshing,), timeout=timeout_s)
 
     def saw_epoch(self, epoch: int) -> None:
-        """A reply names the epoch of its server's map: fetch it beside the work if it is newer."""
+        """Start a background refresh if a response reports a newer epoch than that of the local
+        map.
+        """
         if epoch > self.table.topology.epoch:
             self._begin_refresh()
 
     async def install(self, cluster_map: cluster_pb2.ClusterMap) -> None:
-        """Take a map if it is newer, and its leader hints. Raises WrongClusterError, ValueError."""
+        """Install a cluster map if it is newer, and its leader hints in any case.
+
+        Raises WrongClusterError for a map of another cluster, and ValueError for an invalid map.
+        """
         addresses = self.balancer.install(cluster_map)
         if addresses is not None:
             await self.pool.keep(addresses)
@@ -118,15 +125,17 @@ class Nodes:
                 cluster_map = await self._refresh()
             await self.install(cluster_map)
         except (errors.MailraftError, WrongClusterError, TimeoutError, OSError, ValueError):
-            return  # the next STALE_ROUTE asks again
+            return  # The next STALE_ROUTE error starts another refresh.
         finally:
             self._refreshing = None
 
     # ---- silent leaders --------------------------------------------------------------------------
 
     def led_by(self, address: str, shard: int, patience_s: float) -> Interrupt:
-        """Around the wait for a leader's answer: NoAnswerError once it is silent and another node
-        leads. patience_s: what is left of SILENT_S.
+        """Return a context for awaiting a leader's response, which ends if that leader is replaced.
+
+        After `slow_after_s` seconds without a response, the other voters are probed. If they name
+        another leader, the waiting task raises NoAnswerError.
         """
         leader = shard, address
         watching = self._watching.get(leader)
@@ -134,7 +143,7 @@ class Nodes:
             self._waiting[leader] = {}
             self._watch(leader, patience_s)
         elif patience_s < PROBE_PAUSE_FIRST_S and not isinstance(watching, asyncio.Task):
-            watching.cancel()  # it may be set for a call that began later
+            watching.cancel()  # The timer may have been set for a call that started later.
             self._watch(leader, patience_s)
         return Interrupt(self._waiting[leader], self.balancer.now() + patience_s - SILENT_S)
 
@@ -142,7 +151,9 @@ class Nodes:
         self._watching[leader] = asyncio.get_running_loop().call_later(after_s, self._look, leader)
 
     def _look(self, leader: _Leader) -> None:
-        """Has a call waited for so long that the peers of its leader are to be asked?"""
+        """Start probing a leader if a call has waited too long for it; otherwise reset the
+        timer.
+        """
         oldest_s = min(self._waiting[leader].values(), default=None)
         if oldest_s is None or self.closed:
             del self._waiting[leader], self._watching[leader]
@@ -155,14 +166,14 @@ class Nodes:
             self._watching[leader] = asking
 
     async def _ask_who_leads(self, leader: _Leader) -> None:
-        """Until another node leads, or nobody waits any more."""
+        """Query the other voters until another node leads the shard or no call waits any more."""
         waiting, probe = self._waiting[leader], LeaderProbe(self.balancer, *leader)
         while waiting:
             peers, request = probe.start_round()
             await asyncio.gather(*(self._query_peer(peer, request) for peer in peers))
             pause_s = probe.finish_round()
             if probe.is_replaced:
-                # Those that began later may be answered yet, if only with NOT_LEADER.
+                # Calls that started later may still get a response, even if it is NOT_LEADER.
                 late_s = self.balancer.now() - SILENT_S
                 for call, began_s in waiting.items():
                     if began_s <= late_s:

@@ -1,4 +1,4 @@
-"""Connections: two channels a node, calls bounded in number and in bytes."""
+"""The connection pool, which has two channels per node and limits the calls and bytes in flight."""
 
 from __future__ import annotations
 
@@ -24,9 +24,10 @@ if TYPE_CHECKING:
 CALLS_PER_NODE_MAX = 1_024
 BYTES_PER_NODE_MAX = 128 * 1024 * 1024
 STREAMS_PER_NODE_MAX = 1_024
-# A node that lives accepts a connection in this time; TLS and a busy event loop included.
+# A live node accepts a connection within this time, even with TLS and a busy event loop.
 CONNECT_TIMEOUT_S = 1.0
-# How often certificates are looked at, and how long calls under the old ones may go on.
+# Certificates are checked for changes at the first interval. After a change, calls on the old
+# connections get the second interval to finish.
 CERTIFICATES_S = 1.0
 OLD_CALLS_S = 60.0
 
@@ -34,7 +35,7 @@ Metadata = Sequence[tuple[str, str]]
 
 
 class Node:
-    """One node as it is reached from here. How it does is noted in `loads`."""
+    """One gRPC channel to a node. The outcome of every call is recorded in `loads`."""
 
     def __init__(self, address: str, channel: grpc.aio.Channel, loads: Loads) -> None:
         self.address = address
@@ -45,9 +46,9 @@ class Node:
         self._callables: dict[Method, Any] = {}
         self._connecting: asyncio.Task[None] | None = None
         self._closed = False
-        self._wanted = 0  # calls that could have used a new tunnel
-        self._tunnel: Tunnel | None = None  # the newest
-        self._tunnels: set[asyncio.Task[None]] = set()  # those that have not ended
+        self._wanted = 0  # This counts the calls that could have used a new tunnel.
+        self._tunnel: Tunnel | None = None  # This is the newest tunnel.
+        self._tunnels: set[asyncio.Task[None]] = set()  # These tunnels have not ended yet.
 
     async def unary(
         self,
@@ -59,17 +60,25 @@ class Node:
         *,
         frequent: bool = False,
     ) -> Message:
-        """One call, one try. frequent: more will follow, and on nobody's behalf: it goes through a
-        tunnel, if one is open.
+        """Make one attempt of a unary call and return the response.
 
-        Raises OverloadedError or UnreachableError (not sent), LostError (fate not known), or what
-        the node answers.
+        Set `frequent` if similar calls will follow and the call is not made on behalf of another
+        caller. The call then uses a tunnel, if one is open.
+
+        Raises:
+            OverloadedError: Too many calls or bytes are in flight, so the request was not sent.
+            UnreachableError: There is no connection, so the request was not sent.
+            LostError: The outcome of the request is unknown.
+            MailraftError: The node returned an error.
         """
         if (
             self.calls_in_flight >= CALLS_PER_NODE_MAX
             or self.bytes_in_flight + size_bytes > BYTES_PER_NODE_MAX
         ):
-            raise errors.OverloadedError(f"{self.calls_in_flight} calls to {self.address} are open")
+            raise errors.OverloadedError(
+                f"too many calls or bytes are in flight to {self.address} "
+                f"({self.calls_in_flight} calls)"
+            )
         self.calls_in_flight += 1
         self.bytes_in_flight += size_bytes
         try:
@@ -101,7 +110,7 @@ class Node:
     async def stream(
         self, method: Method, request: Message, timeout_s: float | None, metadata: Metadata
     ) -> AsyncGenerator[Message, None]:
-        """The responses of a server-streaming call. Errors as those of `unary`."""
+        """Yield the responses of a server-streaming call. It raises the same errors as `unary`."""
         with self._stream_slot():
             await self._connect(timeout_s)
             call = self._callable(method)(request, timeout=timeout_s, metadata=metadata)
@@ -114,9 +123,14 @@ class Node:
                 call.cancel()
 
     async def open_stream(self, method: Method, timeout_s: float | None, metadata: Metadata) -> Any:
-        """A client-streaming or bidirectional grpc.aio call; `failure` translates its errors."""
+        """Start a client-streaming or bidirectional call and return the grpc.aio call object.
+
+        The caller converts the errors of that call with `classify_failure`.
+        """
         if self.streams >= STREAMS_PER_NODE_MAX:
-            raise errors.OverloadedError(f"{self.streams} streams to {self.address} are open")
+            raise errors.OverloadedError(
+                f"too many streams to {self.address} are open ({self.streams})"
+            )
         await self._connect(timeout_s)
         call = self._callable(method)(timeout=timeout_s, metadata=metadata)
         self.streams += 1
@@ -126,7 +140,7 @@ class Node:
     def failure(
         self, error: grpc.aio.AioRpcError, began_s: float | None = None
     ) -> errors.MailraftError:
-        """What a failed call says: the node's own error, or UnreachableError or LostError."""
+        """Convert a gRPC error to the node's own error, an UnreachableError or a LostError."""
         return self._loads.failure(self.address, errors.from_rpc_error(error), began_s)
 
     async def close(self, grace_s: float | None = None) -> None:
@@ -142,7 +156,7 @@ class Node:
         if self._tunnels:
             await asyncio.wait(self._tunnels)
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- internals -------------------------------------------------------------------------------
 
     def _open_tunnel(self) -> None:
         self._wanted += 1
@@ -154,7 +168,9 @@ class Node:
     @contextmanager
     def _stream_slot(self) -> Iterator[None]:
         if self.streams >= STREAMS_PER_NODE_MAX:
-            raise errors.OverloadedError(f"{self.streams} streams to {self.address} are open")
+            raise errors.OverloadedError(
+                f"too many streams to {self.address} are open ({self.streams})"
+            )
         self.streams += 1
         try:
             yield
@@ -176,7 +192,10 @@ class Node:
         return found
 
     async def _connect(self, timeout_s: float | None) -> None:
-        """Have a connection before anything is sent, so that its lack is known as such."""
+        """Wait until the channel is connected, or raise UnreachableError.
+
+        Connecting before sending proves that a request was not sent if the node is unreachable.
+        """
         if self._channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY:
             return
         if self._connecting is None:
@@ -184,12 +203,12 @@ class Node:
             self._connecting.add_done_callback(self._connected)
         limit_s = CONNECT_TIMEOUT_S if timeout_s is None else min(timeout_s, CONNECT_TIMEOUT_S)
         try:
-            # Not wait_for, which may swallow a cancellation in Python 3.11.
+            # asyncio.wait_for is avoided because it can lose a cancellation in Python 3.11.
             async with asyncio.timeout(limit_s):
                 await asyncio.shield(self._connecting)
         except TimeoutError:
             self._loads.lost(self.address)
-            raise UnreachableError(f"{self.address} does not accept connections") from None
+            raise UnreachableError(f"the connection to {self.address} timed out") from None
 
     async def _wait_connected(self) -> None:
         while True:
@@ -201,17 +220,17 @@ class Node:
                 grpc.ChannelConnectivity.SHUTDOWN,
             }:
                 self._loads.lost(self.address)
-                raise UnreachableError(f"{self.address} refuses connections")
+                raise UnreachableError(f"cannot connect to {self.address}")
             await self._channel.wait_for_state_change(state)
 
     def _connected(self, task: asyncio.Task[None]) -> None:
         self._connecting = None
         if not task.cancelled():
-            task.exception()  # seen, even if nobody waits any more
+            task.exception()  # This marks the exception as retrieved even if no caller waits.
 
 
 class Pool:
-    """The nodes, by address."""
+    """The connections to all nodes, indexed by address."""
 
     def __init__(self, credentials: wire_credentials.AnyCredentials) -> None:
         self.loads = Loads(time.monotonic)
@@ -222,10 +241,12 @@ class Pool:
         self._closing: set[asyncio.Task[None]] = set()
 
     def node(self, address: str, *, streams: bool = False) -> Node:
-        """The node at an address; its channel connects when it is first used.
+        """Return the connection to an address.
 
-        streams: over another connection. HTTP/2 limits what is open on each, and streams that stay
-        open would leave no room for calls.
+        Its channel connects on first use.
+
+        With `streams`, a separate connection is returned. HTTP/2 limits the concurrent streams of a
+        connection, so long-lived streams could otherwise block unary calls.
         """
         self._follow_certificates()
         found = self._nodes.get((address, streams))
@@ -236,7 +257,10 @@ class Pool:
         return found
 
     def _follow_certificates(self) -> None:
-        """Once they are changed, new calls go over new channels; old calls end on the old ones."""
+        """Switch to new channels if the certificates have changed.
+
+        Running calls keep the old ones.
+        """
         now_s = time.monotonic()
         if now_s < self._looked_s + CERTIFICATES_S:
             return
@@ -251,7 +275,7 @@ class Pool:
             task.add_done_callback(self._closing.discard)
 
     async def keep(self, addresses: Iterable[str]) -> None:
-        """Close the channels of nodes that are gone from the map and have nothing in flight."""
+        """Close the idle connections to all nodes that are not in `addresses`."""
         kept = set(addresses)
         for key, node in list(self._nodes.items()):
             if node.address not in kept and not node.calls_in_flight and not node.streams:

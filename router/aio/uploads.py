@@ -1,4 +1,4 @@
-"""UploadBlob: a client stream to the leader; header first, then chunks as they come."""
+"""The forwarding of UploadBlob to the leader: first the header, then each chunk as it arrives."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from mailraft.router.core.methods import METHODS
 from mailraft.v1 import blob_pb2
 from mailraft.wire import errors
 
-# To find the leader; the stream itself has no deadline but its caller's.
+# This limits the search for the leader. The stream itself has only the caller's deadline.
 UPLOAD_START_S = 10.0
-# The next chunk must come, and be taken, within this.
+# The caller must supply, and the node must accept, each chunk within this time.
 CHUNK_TIMEOUT_S = 60.0
-# Chunks that are sent again to another node by ourselves.
+# Up to this many bytes are buffered, so that they can be sent again to another node.
 REPLAY_MAX_BYTES = 512 * 1024
 
 _UPLOAD = METHODS["/mailraft.v1.BlobService/UploadBlob"]
@@ -34,8 +34,10 @@ async def upload(
     chunks: AsyncIterator[blob_pb2.UploadBlobRequest],
     deadline_s: float | None = None,
 ) -> blob_pb2.UploadBlobResponse:
-    """Another node is tried only as long as all chunks so far can be sent again. After
-    REPLAY_MAX_BYTES the caller resumes it, not we.
+    """Stream a blob to the leader of its account and return the response.
+
+    Another node is tried only while all chunks read so far are still buffered. After
+    REPLAY_MAX_BYTES, a failure is raised and the caller must resume the upload.
     """
     nodes, request_id = dispatcher.nodes, header.header.request_id
     shard = nodes.table.topology.shard_of(header.header.account_id)
@@ -51,7 +53,9 @@ async def upload(
         except LostError as error:
             if taken.whole:
                 raise
-            unknown = errors.CommitUnknownError(f"the upload broke: {error.message}")
+            unknown = errors.CommitUnknownError(
+                f"the upload was interrupted, and its outcome is unknown: {error.message}"
+            )
             raise _BrokenError(unknown) from None
         except errors.MailraftError as error:
             if taken.broken or not taken.whole:
@@ -69,7 +73,7 @@ async def upload(
 
 
 class _BrokenError(Exception):
-    """No node can be sent the same again."""
+    """A wrapper that stops the retry loop when an upload cannot be replayed to another node."""
 
     def __init__(self, error: errors.MailraftError) -> None:
         super().__init__(error)
@@ -77,14 +81,14 @@ class _BrokenError(Exception):
 
 
 class _Chunks:
-    """Chunks of the caller. The first are kept, for a node that says late that it does not lead."""
+    """The caller's chunks. The first ones are buffered in case a node responds NOT_LEADER late."""
 
     def __init__(self, chunks: AsyncIterator[blob_pb2.UploadBlobRequest]) -> None:
         self._chunks = chunks
         self._kept: list[blob_pb2.UploadBlobRequest] = []
         self._kept_bytes = self._at = 0
-        self.whole = True  # all that was taken can be sent again
-        self.broken = False  # no more will come, and that is its caller's doing
+        self.whole = True  # This is True while all chunks read so far can be sent again.
+        self.broken = False  # This is True if the caller's stream failed or timed out.
 
     def rewind(self) -> None:
         self._at = 0
@@ -101,7 +105,9 @@ class _Chunks:
             return None
         except TimeoutError:
             self.broken = True
-            raise errors.DeadlineExceededError("no chunk came for a while") from None
+            raise errors.DeadlineExceededError(
+                "the client did not send the next upload chunk before the timeout"
+            ) from None
         except errors.MailraftError:
             self.broken = True
             raise
@@ -133,9 +139,9 @@ async def _carry(
             if not call.done():
                 await call.done_writing()
         except (asyncio.InvalidStateError, grpc.aio.AioRpcError):
-            pass  # the call has ended: awaiting it raises why
+            pass  # The call has ended, and awaiting it raises the cause.
         except TimeoutError:
-            raise LostError(f"{node.address} takes no more chunks") from None
+            raise LostError(f"{node.address} stopped accepting upload chunks") from None
         response = await call
     except grpc.aio.AioRpcError as error:
         raise node.failure(error) from None

@@ -1,6 +1,6 @@
-"""The router process: every service of the API, forwarded by the method table.
+"""The router's gRPC server, which forwards every service of the API according to the method table.
 
-Holds no state of its own but the cluster map and connections, so any number of routers may run.
+A router's only state is the cluster map and its connections, so any number of routers can run.
 """
 
 from __future__ import annotations
@@ -35,15 +35,16 @@ from mailraft.wire.server.interceptor import Interceptor
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 from mailraft.wire.server.slow_log import SlowLog
 
-# What is open at once; past it OVERLOADED with a delay.
+# Beyond these numbers of concurrent calls and streams, requests get OVERLOADED with a retry delay.
 CALLS_MAX = 4_096
 STREAMS_MAX = 4_096
-# After health checks say NOT_SERVING, calls are taken for a moment more: until callers know.
+# After health checks start to report NOT_SERVING, calls are still accepted for this long, so that
+# callers have time to notice.
 DRAIN_S = 1.0
 STOP_GRACE_S = 10.0
 
 Response = TypeVar("Response")
-Context = Any  # grpc.aio.ServicerContext, generic only in its stubs
+Context = Any  # This stands for grpc.aio.ServicerContext, which is generic only in its stubs.
 
 
 class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc]
@@ -69,7 +70,7 @@ class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc]
 
 
 class RouterServer:
-    """A running router."""
+    """A running router: its gRPC server, its dispatcher and its subscription to the cluster map."""
 
     def __init__(
         self,
@@ -86,20 +87,22 @@ class RouterServer:
         self._following = asyncio.create_task(follow(dispatcher.nodes))
 
     def checks(self) -> Mapping[str, str]:
-        """What must hold so that it can answer, and why it does not; empty: it does."""
+        """Return the readiness checks by name, each with its failure message or "" if it passes."""
         balancer = self.dispatcher.nodes.balancer
         places = balancer.table.topology.cluster_places
         lost = all(balancer.loads.suspect(place.address) for place in places)
-        return {"serving": "", "nodes": "none of them answers" if places and lost else ""}
+        return {"serving": "", "nodes": "no node responds" if places and lost else ""}
 
     async def wait(self) -> None:
-        """Return when it has stopped."""
+        """Wait until the router has stopped."""
         await self._server.wait_for_termination()
 
     async def stop(self, *, drain_s: float = DRAIN_S, grace_s: float = STOP_GRACE_S) -> None:
-        """Say NOT_SERVING, take calls for drain_s more, let open ones end within grace_s.
+        """Shut the router down gracefully.
 
-        Streams without an end get SHUTTING_DOWN; their callers go on at another router.
+        The router reports NOT_SERVING, accepts calls for another `drain_s` seconds, and gives
+        running calls `grace_s` seconds to finish. Watch streams end with SHUTTING_DOWN, so that
+        their callers continue at another router.
         """
         await self._health.enter_graceful_shutdown()
         await asyncio.sleep(drain_s)
@@ -125,14 +128,21 @@ async def serve(
     connections_max: int = wire_credentials.CONNECTIONS_MAX,
     caller_limits: CallerLimits | None = None,
 ) -> RouterServer:
-    """Start a router at host:port (port 0: any).
+    """Start a router and return it.
 
-    refresh: where newer maps come from; without it any node is asked. capabilities: what
-    GetCapabilities answers; without it a node is asked. registry: where its metrics go; None:
-    nowhere. slow_call_ms: calls that take longer are logged; 0: none. zone: where it
-    runs, by the nodes' names of zones. calls_max: open at once; past it OVERLOADED.
-    audit_file: None: audited among the log lines. connections_max: the next is closed.
-    caller_limits: of each caller; None: the defaults.
+    Args:
+        cluster_map: The initial cluster map.
+        credentials: The credentials for listening and for connecting to nodes.
+        address: The host:port to listen on. Port 0 selects a free port.
+        refresh: A function that fetches a newer map. By default, the nodes are queried.
+        capabilities: The response to GetCapabilities. By default, a node is queried.
+        registry: The Prometheus registry for the router's metrics. None exports no metrics.
+        slow_call_ms: Calls that take longer are logged. 0 disables the slow log.
+        zone: The zone in which the router runs, named as in the nodes' settings.
+        calls_max: The number of concurrent calls beyond which requests get OVERLOADED.
+        audit_file: The audit log file. With None, audit records go to the ordinary log.
+        connections_max: The number of connections beyond which new connections are closed.
+        caller_limits: The limits that apply to each caller. None selects the defaults.
     """
     dispatcher = Dispatcher(
         cluster_map, credentials, refresh=refresh, capabilities=capabilities, zone=zone
@@ -169,7 +179,7 @@ async def serve(
 def handlers(
     dispatcher: Dispatcher, stopping: asyncio.Event
 ) -> tuple[grpc.GenericRpcHandler[Any, Any], ...]:
-    """A handler for every call of the API, by the method table."""
+    """Return the gRPC handlers that forward every method in the method table to the dispatcher."""
     by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
     for method in METHODS.values():
         by_service.setdefault(method.service, {})[method.name] = _handler(
@@ -236,7 +246,9 @@ def _upload(dispatcher: Dispatcher) -> Callable[..., Any]:
         try:
             header = await anext(requests, None)
             if header is None or header.WhichOneof("part") != "header":
-                raise errors.BadFieldError(fields={"header": "the first message must be it"})
+                raise errors.BadFieldError(
+                    fields={"header": "the first message of an upload must be the header"}
+                )
             check_account(context, header.header)
             access.check_account(header.header.account_id)
             return await upload(dispatcher, header, requests, _stream_deadline(context))
@@ -265,14 +277,14 @@ def _watch(dispatcher: Dispatcher, stopping: asyncio.Event) -> Callable[..., Any
 async def _until(
     stopping: asyncio.Event, responses: AsyncIterator[Response]
 ) -> AsyncIterator[Response]:
-    """Pass a stream on; it ends with SHUTTING_DOWN when the router stops."""
+    """Yield the responses of a stream, and raise ShuttingDownError when the router stops."""
     stop = asyncio.ensure_future(stopping.wait())
     following = asyncio.ensure_future(anext(responses, None))
     try:
         while True:
             await asyncio.wait({stop, following}, return_when=asyncio.FIRST_COMPLETED)
             if not following.done():
-                raise errors.ShuttingDownError("the router stops")
+                raise errors.ShuttingDownError("the router is shutting down")
             response = following.result()
             if response is None:
                 return
@@ -284,12 +296,12 @@ async def _until(
 
 
 def check_account(context: Context, request: Message) -> None:
-    """As metadata.check_account."""
+    """Reject a request whose account_id differs from the account named in the call's metadata."""
     metadata.check_account(context.invocation_metadata(), account_of(request), "account_id")
 
 
 def deadline_of(context: Context) -> float:
-    """When a call must be answered: its own deadline, or the default; on the loop's clock."""
+    """Return the deadline of a call on the event loop's clock, using the default if it has none."""
     return asyncio.get_running_loop().time() + passed_on(context.time_remaining())
 
 
