@@ -1,1 +1,1 @@
-"""Where a request goes, how long it may take, and when it is tried again: rules, without I/O."""
+"""The rules for routing, timeouts and retries. No module in this package performs I/O."""

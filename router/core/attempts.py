@@ -1,13 +1,15 @@
-"""When a request is tried again, and how it ends: the one set of rules, for the router and both
-clients. Pure: no clock, no I/O.
+"""The retry rules of the router and both clients.
 
-Safe to try again always: what was not sent, and what a node answers without having done anything
-(NOT_LEADER, NO_LEADER, STALE_ROUTE, ...). After COMMIT_UNKNOWN, a lost connection or the time of
-one try only if doing it twice is doing it once: reads, and mutations with a request_id. A mutation
-whose fate is not known stays that way: unless a later try settles it, it ends as COMMIT_UNKNOWN.
+This module uses no clock and performs no I/O.
 
-A round tries each replica once, without waiting; between rounds there is a pause that grows. What
-followed a try that cost a server its work is paid from a budget.
+A retry is always safe if the request was not sent, or if the node rejected it without any effect
+(NOT_LEADER, NO_LEADER, STALE_ROUTE and similar errors). After COMMIT_UNKNOWN, a lost connection or
+an attempt timeout, only idempotent requests are retried: reads, and mutations that have a
+request_id. Once the outcome of a mutation is unknown, the call ends with COMMIT_UNKNOWN unless a
+later attempt gets a definite result.
+
+A round tries each replica once without waiting, and the pause between rounds grows exponentially. A
+retry after an attempt that may have caused work on a server is charged to the retry budget.
 """
 
 from __future__ import annotations
@@ -27,18 +29,21 @@ LONG_TRY_TIMEOUT_S = 5.0
 PAUSE_FIRST_S = 0.02
 PAUSE_MAX_S = 0.5
 TRIES_MAX = 200
-# When callers may come back once the budget of retries is spent, in milliseconds: there are many.
+# When the retry budget is exhausted, callers get a random retry delay in this range of
+# milliseconds, so that they do not all return at once.
 SPENT_RETRY_MS = (200, 1_000)
 
 
 class Target(enum.Enum):
-    LEADER = "the leader"
-    ANY = "any replica: near, and not busy"
+    LEADER = "the leader of the shard"
+    ANY = "any replica, preferably a nearby one with little load"
     EXACT = "the replica that the request names"
 
 
 class Goal(NamedTuple):
-    """Where a request must go and what may be done to get it there."""
+    """The shard and replica that must serve a request, and the properties that govern its
+    retries.
+    """
 
     shard: int
     target: Target
@@ -46,11 +51,11 @@ class Goal(NamedTuple):
     mutation: bool = False
     repeatable: bool = True
     replica_id: int = 0
-    # One try may take all the time there is (write levels that wait for replicas).
+    # If set, one attempt may use the entire deadline, because the write waits for replicas.
     whole_time: bool = False
 
 
-# Nothing was done, and another try may find what is asked for.
+# After these errors the request had no effect, and another attempt may succeed.
 _NOTHING_DONE = (
     errors.NotLeaderError,
     errors.NoLeaderError,
@@ -62,24 +67,27 @@ _NOTHING_DONE = (
     UnreachableError,
 )
 _FATE_UNKNOWN = (errors.CommitUnknownError, LostError)
-# How a try ends that its server did not answer in time.
+# These errors mean that the server did not respond within the timeout of the attempt.
 _TOO_LITTLE_TIME = (NoAnswerError, errors.CommitUnknownError, errors.DeadlineExceededError)
-# Of a try that had too little time left.
+# An attempt that had too little time ends with these errors. An earlier rejection is more useful to
+# the caller.
 _SAY_LESS = (LostError, UnreachableError, errors.DeadlineExceededError)
-# What has no reason of the API, in the figures of retries.
+# These are the labels in the retry metrics for errors that have no reason in the API.
 _UNSAID: Mapping[type[errors.MailraftError], str] = {
     UnreachableError: "UNREACHABLE",
     LostError: "LOST",
     NoAnswerError: "NO_ANSWER",
 }
-# Tries that cost a server its work, or that found it too busy to do any.
+# After these errors the server may have done the work, or was too busy to do it.
 _COSTLY = (*_FATE_UNKNOWN, errors.DeadlineExceededError, errors.OverloadedError)
 
 
 def try_timeout_s(goal: Goal, retries: Retries, remaining_s: float, timeouts: int = 0) -> float:
-    """How long one try may take: more after each that had too little. The leader is given time: a
-    try there ends when the link breaks or another node leads, and to send all again to one that is
-    only busy would double its work.
+    """Return the timeout of one attempt, which doubles after each attempt with an unknown outcome.
+
+    An attempt at the leader gets a long timeout. It ends early anyway if the connection breaks or
+    another node becomes leader, and repeating a request to a leader that is only busy would double
+    its work.
     """
     first_s = TRY_TIMEOUT_S
     if goal.target is Target.LEADER or goal.duration is Duration.LONG:
@@ -89,40 +97,45 @@ def try_timeout_s(goal: Goal, retries: Retries, remaining_s: float, timeouts: in
 
 
 def try_took(goal: Goal, retries: Retries, took_s: float) -> None:
-    """A try was answered in so long. One that waited for replicas says nothing of others."""
+    """Update the adaptive timeout with the latency of a successful attempt.
+
+    Writes that wait for replicas are ignored, because their latency is not typical.
+    """
     if not goal.whole_time:
         (retries.write_timeout if goal.mutation else retries.read_timeout).took(took_s)
 
 
 class Attempts:
-    """The tries of one request so far, and what follows from them."""
+    """The history of one request's attempts, which decides whether and where to retry."""
 
-    # As they are of a request that is answered at its first try.
+    # These class attributes are the initial values, so a call without retries never sets them.
     count = rounds = 0
-    fresher = 0  # a replica that is known to be further ahead
-    sent_to_leader = False  # a replica that was asked could not do without
+    fresher = 0  # This is the id of a replica that is known to be more up to date.
+    sent_to_leader = False  # This is set after a replica has responded NOT_LEADER.
     _timeouts = 0
-    _timeout_s = TRY_TIMEOUT_S  # of the last try
+    _timeout_s = TRY_TIMEOUT_S  # This is the timeout of the last attempt.
     _fate_unknown = False
-    _refusal: errors.MailraftError | None = None  # the latest that says what is missing
+    _refusal: errors.MailraftError | None = None  # This is the last quorum or lag error.
 
     def __init__(self, goal: Goal, retries: Retries) -> None:
         self.goal = goal
-        self.tried: set[str] = set()  # addresses of this round
+        self.tried: set[str] = set()  # These addresses have been tried in the current round.
         self.chance = retries.chance
         self._retries = retries
         self._timeout = retries.write_timeout if goal.mutation else retries.read_timeout
         retries.budget.earn()
 
     def timeout_s(self, remaining_s: float) -> float:
-        """Of the next try."""
+        """Return the timeout of the next attempt, given the time that remains until the
+        deadline.
+        """
         if self.goal.whole_time:
             return remaining_s
         self._timeout_s = try_timeout_s(self.goal, self._retries, remaining_s, self._timeouts)
         return min(remaining_s, self._timeout_s)
 
     def given(self, timeout_s: float) -> None:
-        """The first try was begun by another, with so much time."""
+        """Record the timeout of a first attempt that the fast path has already started."""
         self._timeout_s = timeout_s
 
     def failed(
@@ -132,12 +145,15 @@ class Attempts:
         remaining_s: float,
         others: Callable[[], bool],
     ) -> None:
-        """Returns if there may be another try; else raises what the caller shall see.
+        """Record a failed attempt.
 
-        others: whether the round has a replica left, once `address` is out of it.
+        Return if a retry is allowed, or raise the call's final error.
+
+        `has_untried` returns whether the current round has another replica to try after `address`.
         """
         self.count += 1
-        if not isinstance(error, errors.ReplyFullError):  # the next batch there has room
+        # The next batch to that node may have space.
+        if not isinstance(error, errors.ReplyFullError):
             self.tried.add(address)
         if isinstance(error, _TOO_LITTLE_TIME) and remaining_s > 0 and not self.goal.whole_time:
             self._timeout.missed(self._timeout_s)
@@ -157,7 +173,9 @@ class Attempts:
         self._retries.reasons[_UNSAID.get(type(error), error.name)] += 1
 
     def spare(self, choose: Callable[[], Place | None], place: Place) -> Place | None:
-        """Another place, to be asked beside this one; the round has tried it then."""
+        """Choose a second endpoint for a hedged read at `endpoint`, and mark the second one as
+        tried.
+        """
         self.tried.add(place.address)
         other = choose()
         self.tried.discard(place.address)
@@ -166,24 +184,30 @@ class Attempts:
         return other
 
     def next_round(self, error: errors.MailraftError) -> float:
-        """All may be tried again after this pause, in seconds."""
+        """Start a new round in which all replicas are tried again, and return the pause before
+        it.
+        """
         pause_s = min(PAUSE_MAX_S, PAUSE_FIRST_S * 2.0**self.rounds)
         self.rounds += 1
         self.tried.clear()
         if isinstance(error, errors.NotLeaderError) and self.rounds == 1:
-            return 0.0  # its leader was asked before it was named
+            # The leader was tried before another replica named it, so no pause is needed.
+            return 0.0
         return pause_s * self.chance.uniform(0.5, 1.0)
 
     def last(self, error: errors.MailraftError) -> errors.MailraftError:
-        """The error that the caller gets after the last try."""
+        """Return the error that the caller gets when the last attempt has failed with `error`."""
         shard = max(0, self.goal.shard)
-        # An error that may pass says nothing about an earlier try; OVER_QUOTA and the like do,
-        # since the store remembers its answer to a request_id.
+        # A temporary error does not reveal the outcome of an earlier attempt. A permanent error
+        # such as OVER_QUOTA does, because the store remembers its response to each request_id.
         if self._fate_unknown and (error.retryable or isinstance(error, errors.UnavailableError)):
             if isinstance(error, errors.CommitUnknownError):
                 return error
             detail = error_pb2.CommitUnknown(shard=shard)
-            return errors.CommitUnknownError(f"it may be done: {error.message}", detail=detail)
+            return errors.CommitUnknownError(
+                f"the outcome is unknown; retry with the same request_id: {error.message}",
+                detail=detail,
+            )
         if self._refusal is not None and isinstance(error, _SAY_LESS):
             return self._refusal
         if isinstance(error, LostError):
@@ -194,33 +218,36 @@ class Attempts:
         return error
 
     def nowhere(self) -> errors.MailraftError:
-        """The error when the cluster map has no place for the request."""
+        """Return the error for a request for which the cluster map has no suitable replica."""
         goal = self.goal
         if goal.target is Target.EXACT:
             return errors.ReplicaNotFoundError(
                 f"shard {goal.shard} has no replica {goal.replica_id} in the cluster map"
             )
         what = "the cluster" if goal.shard == CLUSTER else f"shard {goal.shard}"
-        return errors.NoLeaderError(f"the cluster map names no replica of {what}")
+        return errors.NoLeaderError(f"the cluster map lists no replica of {what}")
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- internals -------------------------------------------------------------------------------
 
     def _may_retry(self, error: errors.MailraftError, others: Callable[[], bool]) -> bool:
         if isinstance(error, _FATE_UNKNOWN):
             return self.goal.repeatable
         if isinstance(error, errors.QuorumUnavailableError):
-            # Another replica may lead with a quorum already; asked once each, it is the answer.
+            # Another replica may already lead with a quorum. After one round, the error is final.
             return self.rounds == 0 and others()
         if isinstance(error, errors.OverloadedError):
-            # A leader that is full is not pressed; another replica may have room for a read.
+            # An overloaded leader is not sent more requests, but another replica may have capacity
+            # for a read.
             return self.goal.target is Target.ANY and not self.goal.mutation and others()
         return isinstance(error, _NOTHING_DONE)
 
     def _spent(self, error: errors.MailraftError) -> errors.MailraftError:
-        """Too many tries fail: more of them would only add to what is too much already."""
+        """Return the final error of a call that is not retried because the retry budget is
+        exhausted.
+        """
         if self._fate_unknown:
             return self.last(error)
         return errors.OverloadedError(
-            f"too many calls are tried again; the last try: {error.message}",
+            f"the retry budget is exhausted; the last attempt failed with: {error.message}",
             retry_after_ms=self.chance.randint(*SPENT_RETRY_MS),
         )

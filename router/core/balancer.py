@@ -1,8 +1,9 @@
-"""Which replica a request goes to next.
+"""The load balancer, which chooses the replica for the next attempt of a request.
 
-A read that may go anywhere goes to one of two replicas that are drawn, the cheaper one: "the power
-of two choices" (Mitzenmacher 2001) spreads nearly as well as asking the cheapest of all, and never
-sends everybody to the same. One of the two is in the own zone.
+For a read that any replica may serve, two replicas are drawn at random and the one with the lower
+cost is chosen. This method, "the power of two choices" (Mitzenmacher 2001), spreads load nearly as
+well as choosing the best of all replicas, without sending all clients to the same one. If possible,
+one of the two is in the caller's zone.
 """
 
 from __future__ import annotations
@@ -20,17 +21,18 @@ from mailraft.router.core.table import CLUSTER, Place, RoutingTable
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 
-# A replica in another zone is asked when one in the own zone costs so many times as much.
+# A replica in another zone is chosen only if the local replica costs more than this multiple.
 FAR = 3.0
-# For how long a shard is in trouble after a try whose answer did not come.
+# A shard counts as degraded for this long after an attempt whose outcome is unknown.
 TROUBLE_S = 2.0
 
 
 class Balancer:
-    """What the calls of one client or router know together: where each shard is, how each node
-    does, and how many extra calls there may be.
+    """The routing state that all calls of one client or router share.
 
-    zone: whose replicas are near; "": none is. now: the clock of `loads` and of all deadlines.
+    It holds the routing table, the load and health of each node, and the budgets for retries and
+    hedged reads. Reads prefer the replicas in `zone`, unless it is empty. `now` is the clock of
+    `loads` and of all deadlines.
     """
 
     def __init__(
@@ -44,13 +46,14 @@ class Balancer:
         self.table = RoutingTable(cluster_map)
         self.loads, self.zone, self.now = loads, zone, now
         self.retries, self.hedging = Retries(), Hedging()
-        self.stale_routes = 0  # calls that a node refused because its map is newer
+        self.stale_routes = 0  # This counts calls that a node rejected because its map is newer.
         self._trouble_until_s: dict[int, float] = {}
 
     def install(self, cluster_map: cluster_pb2.ClusterMap) -> set[str] | None:
-        """Take a map if it is newer, and its leader hints. The addresses of a newer map, else None.
+        """Install a cluster map if it is newer, and its leader hints in any case.
 
-        Raises WrongClusterError, ValueError.
+        Return the node addresses of the map if it was newer, and None otherwise. Raises
+        WrongClusterError for a map of another cluster, and ValueError for an invalid map.
         """
         if not self.table.install(cluster_map):
             return None
@@ -59,7 +62,11 @@ class Balancer:
         return addresses
 
     def answered(self, goal: Goal, place: Place, took_s: float, hedged: Hashable) -> None:
-        """A try was, there and in so long. hedged: as of Call."""
+        """Record the latency of a successful attempt, and confirm the leader if a leader was
+        needed.
+
+        `hedge_key` identifies the kind of read for the hedging statistics, or is None.
+        """
         try_took(goal, self.retries, took_s)
         if goal.target is Target.LEADER:
             self.table.confirm(goal.shard, place)
@@ -67,13 +74,13 @@ class Balancer:
             self.hedging.took(hedged, took_s)
 
     def failed(self, shard: int, address: str, error: errors.MailraftError) -> None:
-        """A try failed there."""
+        """Record that an attempt for a shard failed at the given address."""
         self.table.failed(shard, address, error)
         if isinstance(error, NoAnswerError | errors.CommitUnknownError):
             self._trouble_until_s[shard] = self.now() + TROUBLE_S
 
     def in_trouble(self, shard: int) -> bool:
-        """Whether calls about a shard may take long, and better travel apart from others."""
+        """Return True if a shard recently timed out, so its calls should be batched separately."""
         if not self._trouble_until_s:
             return False
         until_s = self._trouble_until_s.get(shard)
@@ -83,7 +90,10 @@ class Balancer:
         return until_s is not None
 
     def first(self, goal: Goal) -> Place | None:
-        """What `choose` says for a first try while all is well, at less cost; else None."""
+        """Return the endpoint for a first attempt while all is healthy, or None in any other case.
+
+        This is a cheaper equivalent of `choose` for the common case.
+        """
         shard, target = goal.shard, goal.target
         voters = self.table.topology.voters.get(shard)
         if not voters:
@@ -100,18 +110,20 @@ class Balancer:
         return self._cheaper_of_two(voters, self.retries.chance)
 
     def choose(self, attempts: Attempts) -> Place | None:
-        """The best place of those that the round has not tried; None when it has tried them all."""
+        """Return the best endpoint that the current round has not tried, or None if none is
+        left.
+        """
         goal, leader = attempts.goal, self.table.leader(attempts.goal.shard)
         known = self.table.topology.places(goal.shard)
         suspect = self.loads.suspect
         if goal.target is Target.LEADER and not attempts.tried and (found := self.first(goal)):
-            return found  # as nearly always
+            return found  # This is the common case.
         if goal.target is Target.EXACT:
             known = tuple(place for place in known if place.replica_id == goal.replica_id)
         else:
             known = tuple(place for place in known if place.voter)
             if leader is not None and all(leader.address != place.address for place in known):
-                known = (*known, leader)  # known by its address before the map is
+                known = (*known, leader)  # A leader hint can name a node before the map lists it.
         untried = [place for place in known if place.address not in attempts.tried]
         free = [place for place in untried if not suspect(place.address)] or untried
         preferred = _preferred(attempts, leader)
@@ -137,7 +149,11 @@ class Balancer:
 
 
 def _preferred(attempts: Attempts, leader: Place | None) -> Callable[[Place], bool]:
-    """Who is asked whatever it costs: the leader, or a replica that is further ahead."""
+    """Return a predicate for the endpoint that is chosen regardless of its load.
+
+    That endpoint is the leader if the request needs it, or otherwise a replica known to be more up
+    to date.
+    """
     to_leader = attempts.goal.target is Target.LEADER or attempts.goal.shard == CLUSTER
     if leader is not None and (to_leader or attempts.sent_to_leader):
         return lambda place: place.address == leader.address

@@ -1,14 +1,15 @@
-"""One request on its way to the node that answers it: what to do next.
+"""The state machine of one request, which prescribes each step until the request ends.
 
-A Call does no I/O. A driver does what it says and reports the outcome. There are two: for asyncio
-(mailraft.router.aio.dispatch), and for threads and greenlets (mailraft.router.blocking.dispatch).
+A RoutedCall performs no I/O. A driver executes each step and reports the outcome. There is one
+driver for asyncio (mailraft.router.aio.dispatch) and one for threads and greenlets
+(mailraft.router.blocking.dispatch).
 
-    call = Call(balancer, goal, end_s)
+    call = RoutedCall(balancer, destination, end_s)
     while True:
-        match call.next():            # raises what the caller shall see
-            case Ask():               # send it there, then call.answered() or call.failed(error)
-            case Wait():              # sleep
-            case FetchMap():          # have a newer cluster map, if there is one
+        match call.next_step():  # This raises the final error of a failed call.
+            case AttemptPlan():  # Send, then call record_success() or record_failure(error).
+            case Backoff():      # Sleep.
+            case FetchMap():     # Refresh the cluster map.
 """
 
 from __future__ import annotations
@@ -22,17 +23,17 @@ from mailraft.router.core.table import Place
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 
-# A leader is silent after this: longer than a commit takes, not than an election. Followers hold
-# one after 0.4 s without a beat, so it is over long before a call's time is.
+# A leader counts as silent after this time, which is longer than a commit takes. Followers start an
+# election after 0.4 s without a heartbeat, so a new leader is known long before a call's deadline.
 SILENT_S = 0.4
 
 
 class Ask(NamedTuple):
-    """Send the request to this node, and give it so long.
+    """The step that instructs a driver to send the request to `endpoint` with the given timeout.
 
-    patience_s: without an answer by then something is done meanwhile. The peers of a silent leader
-    are asked who leads, and the try ends once another does (`peers` and `replaced` of the routing
-    table). A slow read is asked of a `second` replica as well. None: just wait.
+    If no response has arrived after `slow_after_s`, the driver acts while it keeps waiting. For a
+    leader, it probes the other voters and abandons the attempt once another node leads. For a read,
+    it sends a hedged attempt to a second replica. With None, the driver only waits.
     """
 
     place: Place
@@ -41,13 +42,13 @@ class Ask(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """All replicas have been asked: let some time pass before the next round."""
+    """The step that instructs a driver to sleep, because all replicas were tried in this round."""
 
     pause_s: float
 
 
 class FetchMap(NamedTuple):
-    """The cluster map is old: take a newer one, if it comes in time."""
+    """The step that instructs a driver to refresh the stale cluster map, within `timeout_s`."""
 
     timeout_s: float
 
@@ -56,11 +57,14 @@ Step = Ask | Wait | FetchMap
 
 
 class Call:
-    """One request, from its first try to its answer.
+    """The routing and retry state of one request, from its first attempt to its result.
 
-    end_s: its deadline, on the clock of the balancer. hedged: its kind, if it is a read that may be
-    asked of a second replica. stream: the answer to a try is the beginning of a stream, and nothing
-    is done while that is waited for.
+    Args:
+        balancer: The routing state that all calls share.
+        destination: The shard and replica that must serve the request.
+        end_s: The deadline, on the balancer's clock.
+        hedge_key: The kind of read, if it may also be sent to a second replica; otherwise None.
+        stream: True if an attempt opens a stream. Such attempts cause no hedging or probing.
     """
 
     def __init__(
@@ -75,15 +79,17 @@ class Call:
         self.goal, self.end_s, self.hedged = goal, end_s, hedged
         self._balancer, self._stream = balancer, stream
         self._attempts = Attempts(goal, balancer.retries)
-        self._place: Place | None = None  # of the last try
+        self._place: Place | None = None  # The last attempt went to this endpoint.
         self._began_s = 0.0
         self._error: errors.MailraftError | None = None
-        self._epoch = balancer.table.epoch  # of the map by which replicas were tried
-        self._map_is_old = False  # says a node
+        self._epoch = balancer.table.epoch  # The current round uses the map of this epoch.
+        self._map_is_old = False  # This is set when a node reports a newer map.
 
     def next(self) -> Step:
-        """What to do now. Raises the error of the last try when the time is over, and when the
-        cluster map has no place for the request.
+        """Return the next step for the driver.
+
+        Raise the call's final error if the deadline has expired, or if the cluster map has no
+        replica for the request.
         """
         attempts, balancer = self._attempts, self._balancer
         now_s = balancer.now()
@@ -108,8 +114,10 @@ class Call:
         return Ask(place, attempts.timeout_s(max(0.0, self.end_s - now_s)), self._patience_s())
 
     def adopt(self, ask: Ask, began_s: float, epoch: int) -> Ask:
-        """In place of the first `next`: a try that is under way, at a place that was chosen by the
-        map of that epoch. The same, with the patience that is left.
+        """Adopt a first attempt that is already in flight, instead of calling `next_step`.
+
+        `epoch` is that of the cluster map with which the endpoint was chosen. Return the same plan,
+        with `slow_after_s` reduced by the time that has passed.
         """
         self._place, self._began_s, self._epoch = ask.place, began_s, epoch
         self._attempts.given(ask.timeout_s)
@@ -118,13 +126,13 @@ class Call:
         return ask._replace(patience_s=max(0.0, began_s + ask.patience_s - self._balancer.now()))
 
     def answered(self) -> None:
-        """The last try was."""
+        """Record that the last attempt succeeded."""
         assert self._place is not None
         took_s = self._balancer.now() - self._began_s
         self._balancer.answered(self.goal, self._place, took_s, self._hedged_now())
 
     def failed(self, error: errors.MailraftError) -> None:
-        """The last try did. Raises what the caller shall see if there may not be another."""
+        """Record that the last attempt failed, and raise the final error if no retry is allowed."""
         attempts, balancer = self._attempts, self._balancer
         assert self._place is not None
         self._error = error
@@ -137,8 +145,9 @@ class Call:
             self._map_is_old = not epoch or epoch > balancer.table.epoch
 
     def second(self) -> Ask | None:
-        """Another replica to ask, since the one of the last try takes long; None if there is none,
-        or if too many reads are asked twice.
+        """Return a plan for sending a slow read to a second replica.
+
+        Return None if no other replica is available or the hedging budget is exhausted.
         """
         balancer, attempts = self._balancer, self._attempts
         assert self._place is not None
@@ -151,12 +160,14 @@ class Call:
         return None if self._stream else patience_s(self._balancer, self.goal, self._hedged_now())
 
     def _hedged_now(self) -> Hashable:
-        """Only a first try is."""
+        """Return the hedge key during the first attempt, and None afterwards: retries are not
+        hedged.
+        """
         return self.hedged if self._error is None else None
 
 
 def patience_s(balancer: Balancer, goal: Goal, hedged: Hashable) -> float | None:
-    """Of a try that begins now, as Ask has it."""
+    """Return the time after which a new attempt counts as slow, or None if it never does."""
     if goal.target is Target.LEADER:
         return SILENT_S
     return None if hedged is None else balancer.hedging.after_s(hedged)

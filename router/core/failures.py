@@ -1,4 +1,4 @@
-"""What a failed try says of its request: was it sent, may it have been done. Pure."""
+"""The classification of failed attempts by whether the request was sent and may have had effect."""
 
 from __future__ import annotations
 
@@ -7,37 +7,41 @@ import grpc
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 
-# How gRPC names a broken connection under other codes than UNAVAILABLE; the last one is a write to
-# a stream that the other end has closed.
+# With these messages, gRPC reports a broken connection under codes other than UNAVAILABLE. The last
+# one results from a write to a stream that the peer has closed.
 _BROKEN_CONNECTION = ("Stream removed", "RST_STREAM", "Internal error from Core")
 
 CLIENT_CLOSED = "this client is closed"
 
 
 class UnreachableError(errors.UnavailableError):
-    """No connection: the request was not sent."""
+    """No connection to the server could be established, so the request was not sent."""
 
 
 class LostError(errors.UnavailableError):
-    """The connection broke, or no answer came in time: what was done is not known."""
+    """The connection broke or the attempt timed out, so the outcome of the request is unknown."""
 
 
 class NoAnswerError(LostError):
-    """No answer came in the time of one try."""
+    """The server did not respond within the timeout of one attempt."""
 
 
 def failure(address: str, error: errors.MailraftError) -> errors.MailraftError:
-    """What a failed call says: the server's own error, or UnreachableError or LostError."""
+    """Classify the error of a gRPC call to `address`.
+
+    A transport failure becomes UnreachableError, NoAnswerError or LostError. Any other error is
+    returned unchanged.
+    """
     if error.reason:
         return error
     message = f"{address}: {error.message}"
-    # "failed to connect" is gRPC's own word for a request that stayed here.
+    # gRPC uses the words "failed to connect" only for a request that it did not send.
     if error.code is grpc.StatusCode.UNAVAILABLE and "failed to connect" in error.message:
         return UnreachableError(message)
     if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return NoAnswerError(message)
     broken = error.code in {grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL}
-    # CANCELLED comes from a server that stops: what is cancelled here never gets that far.
+    # CANCELLED comes from a server that is stopping, because a local cancellation never gets here.
     if error.code in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED} or (
         broken and any(words in error.message for words in _BROKEN_CONNECTION)
     ):
@@ -46,7 +50,7 @@ def failure(address: str, error: errors.MailraftError) -> errors.MailraftError:
 
 
 def commit_unknown(error: errors.MailraftError, request_id: bytes) -> errors.CommitUnknownError:
-    """COMMIT_UNKNOWN for this reason, with the request id that the call is repeated by."""
+    """Return a CommitUnknownError with the message of `error` and the request_id to retry with."""
     detail = error_pb2.CommitUnknown(request_id=request_id)
     if isinstance(error.detail, error_pb2.CommitUnknown):
         detail.shard = error.detail.shard

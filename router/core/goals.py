@@ -1,4 +1,4 @@
-"""What a request is after: its shard, and who may serve it. Pure."""
+"""Pure functions that derive the destination of a request: its shard and the replicas to use."""
 
 from __future__ import annotations
 
@@ -24,9 +24,12 @@ PATIENCE_FACTOR = 1.25
 
 
 def goal_of(topology: Topology, method: Method, request: Message) -> Goal:
-    """Of a unary call, or one that answers with a stream."""
+    """Return the destination of a unary or server-streaming request that is sent directly to a
+    node.
+    """
     typed: Any = request
-    if method.coalesced and not (options := typed.read_options).require_replica:  # most calls
+    # This is the common case.
+    if method.coalesced and not (options := typed.read_options).require_replica:
         return _read_goal(topology.shard_of(typed.account_id), _is_ordered(topology, options))
     if method.route in (Route.READ, Route.WRITE):
         shard = topology.shard_of(account_of(request))
@@ -57,7 +60,9 @@ def _read_goal(shard: int, ordered: bool) -> Goal:
 
 
 def forwarded(topology: Topology, method: Method, request: Message) -> Goal:
-    """Of a call to a server that finds the right one by itself: any will do."""
+    """Return the destination of a request that is sent through routers, any of which can forward
+    it.
+    """
     options = getattr(request, "write_options", None)
     return Goal(
         CLUSTER,
@@ -76,7 +81,7 @@ def delivery_goal(
     *,
     repeatable: bool,
 ) -> Goal:
-    """Of a delivery to recipients in one shard."""
+    """Return the destination of a delivery to the recipients in one shard."""
     waits = waits_for_replicas(write_options, topology.policy)
     return _delivery_goal(shard, repeatable, waits)
 
@@ -87,7 +92,7 @@ def _delivery_goal(shard: int, repeatable: bool, whole_time: bool) -> Goal:
 
 
 def upload_goal(shard: int, *, repeatable: bool) -> Goal:
-    """Of an upload."""
+    """Return the destination of a blob upload to a shard."""
     return Goal(
         shard,
         Target.LEADER,
@@ -99,8 +104,11 @@ def upload_goal(shard: int, *, repeatable: bool) -> Goal:
 
 
 def level_of(request: Message) -> int:
-    """What it waits for: of a read its Consistency, of a mutation -1 - its AckLevel, 0 if it has
-    neither. Calls of one level may travel together; one that waits for replicas holds up others.
+    """Return a number that identifies the consistency or acknowledgement level of a request.
+
+    The number is the Consistency value for a read, -1 minus the AckLevel value for a mutation, and
+    0 for other requests. Only requests with the same number share a batch, because a request that
+    waits for replicas would delay the others.
     """
     typed: Any = request
     options = _options_of(typed.__class__)
@@ -109,31 +117,38 @@ def level_of(request: Message) -> int:
     return -1 - typed.write_options.ack if options else 0
 
 
-@functools.cache  # to ask a request for a field that it lacks costs an exception
+@functools.cache  # This is cached because accessing a missing field raises an expensive exception.
 def _options_of(kind: Any) -> str:
-    """No request has both."""
+    """Return "read_options" or "write_options" if a request class has that field, otherwise ""."""
     fields = kind.DESCRIPTOR.fields_by_name
     return next((name for name in ("read_options", "write_options") if name in fields), "")
 
 
 def patience_of(timeout_s: float) -> int:
-    """How long a call waits for replicas, if one is away: until its time is over. Those that have
-    about as long (PATIENCE_FACTOR) may travel together, else a receipt came too late for one of
-    them. None: it is answered as soon as it is done.
+    """Return the logarithmic class of the timeout of a write that waits for replicas.
+
+    If a replica is down, such a write waits until its deadline. Only writes whose timeouts are
+    within about TIMEOUT_CLASS_FACTOR of each other share a batch; otherwise the response would
+    arrive too late for some of them.
     """
     return round(math.log(max(timeout_s, 0.001), PATIENCE_FACTOR))
 
 
 def read_anywhere(goal: Goal, method: Method) -> bool:
-    """A quick read that any replica may answer: its time says how busy that replica is, and when
-    it takes long a second one may be asked. Never a mutation.
+    """Return True for a short read that any replica may serve.
+
+    The latency of such a read indicates the replica's load, and a slow one may be hedged. A
+    mutation never qualifies.
     """
     return goal.target is Target.ANY and method.coalesced and not method.mutation
 
 
 def _is_ordered(topology: Topology, options: common_pb2.ReadOptions) -> bool:
-    """Whether a read needs the leader (a follower could serve it, at the cost of asking it)."""
+    """Return True if a read is linearizable.
+
+    It goes to the leader, which a follower would consult.
+    """
     level = options.consistency
-    if not level and not options.min_state:  # with it an unset level is SESSION
+    if not level and not options.min_state:  # With min_state, an unset level means SESSION.
         level = topology.policy.default_consistency
     return level == common_pb2.CONSISTENCY_LINEARIZABLE

@@ -1,7 +1,8 @@
-"""When a slow read is asked of a second replica: once it takes longer than 95% of its kind, and the
-first answer counts (Dean and Barroso, "The Tail at Scale", 2013).
+"""The statistics that decide when a slow read is hedged, that is, also sent to a second replica.
 
-Only reads that any replica may serve come here: nothing in this module knows how to repeat a write.
+A read is hedged when it takes longer than the 95th percentile of its kind, and the first response
+wins (Dean and Barroso, "The Tail at Scale", 2013). Only reads that any replica may serve are
+hedged; writes never are.
 """
 
 from __future__ import annotations
@@ -12,16 +13,16 @@ from dataclasses import dataclass, field
 
 from mailraft.router.core.retries import Budget
 
-# Of all such reads, and at once.
+# At most this share of reads is hedged, with bursts of up to HEDGE_RESERVE reads.
 HEDGE_RATIO = 0.05
 HEDGE_RESERVE = 16
-# Below it the second call costs more than the first one's delay.
+# Below this delay, the second call would cost more than it saves.
 AFTER_MIN_S = 0.005
 
 SAMPLES_MAX = 512
-# Fewer than this say nothing of one in twenty.
+# Fewer samples than this do not give a meaningful 95th percentile.
 SAMPLES_MIN = 64
-# The percentile is worked out again after so many more.
+# The percentile is recomputed after this many new samples.
 RENEWED_AFTER = 32
 KINDS_MAX = 1_024
 
@@ -34,21 +35,23 @@ class _Kind:
 
 
 class Hedging:
-    """Shared by all reads of one client or router. Knows how long those of each kind take."""
+    """The latency statistics per kind of read, and the hedging budget, of one client or router."""
 
     def __init__(self) -> None:
         self.budget = Budget(HEDGE_RATIO, HEDGE_RESERVE)
-        self.won = 0  # the second replica was the first to answer
+        self.won = 0  # This counts hedged reads in which the second replica responded first.
         self._kinds: dict[Hashable, _Kind] = {}
 
     def after_s(self, kind: Hashable) -> float | None:
-        """A read of this kind begins: how long one replica has it for itself; None: to its end."""
+        """Record the start of a read and return its hedge delay, or None if it must not be
+        hedged.
+        """
         self.budget.earn()
         p95_s = self.p95_s(kind)
         return None if p95_s is None else max(p95_s, AFTER_MIN_S)
 
     def took(self, kind: Hashable, took_s: float) -> None:
-        """A read of this kind was answered. Kinds beyond KINDS_MAX are not kept."""
+        """Record the latency of a successful read. At most KINDS_MAX kinds of read are tracked."""
         found = self._kinds.get(kind)
         if found is None:
             if len(self._kinds) >= KINDS_MAX:
@@ -62,6 +65,8 @@ class Hedging:
             found.p95_s = ordered[len(ordered) * 95 // 100]
 
     def p95_s(self, kind: Hashable) -> float | None:
-        """None while too few are known."""
+        """Return the 95th percentile latency of a kind of read, or None if there are too few
+        samples.
+        """
         found = self._kinds.get(kind)
         return None if found is None else found.p95_s

@@ -1,4 +1,7 @@
-"""ListAccounts over every shard: one after the other, in pages that may span several."""
+"""The paging of ListAccounts across all shards.
+
+Shards are read in order; a page may span several.
+"""
 
 from __future__ import annotations
 
@@ -9,22 +12,25 @@ from mailraft.router.core.table import RoutingTable
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits, tokens
 
-# A page stops after this many shards, full or not: an empty cluster of 4,096 shards is no one call.
+# A page ends after this many shards even if it is not full, so that one call never has to visit all
+# 4,096 shards of an empty cluster.
 SHARDS_PER_PAGE_MAX = 64
 
-# return_partial_success: how long one shard may hold up the page, and how much of the call's time
-# is kept back to answer with what there is.
+# These apply with return_partial_success: the time that one shard may take, and the part of the
+# deadline that is reserved for returning the partial page.
 PARTIAL_SHARD_S = 1.0
 PARTIAL_RESERVE_S = 0.2
 
-# With as much of it a page stops, too: what one more shard answers at most has to fit the reply.
+# A page also ends at this size, so that the largest response of one more shard would still fit.
 PAGE_BYTES = 512 * 1024
 
 
 class Listing:
-    """One page. Until `next` has no request more: send it, then `answered` or `failed`.
+    """The state machine that assembles one ListAccounts page from the responses of several shards.
 
-    Raises BadPageTokenError, ShardNotFoundError, or why a shard cannot be read.
+    The driver sends each request that `next_request` returns, and then calls `record_success` or
+    `record_failure`. Raises BadPageTokenError, ShardNotFoundError, or the error of an unreadable
+    shard.
     """
 
     def __init__(
@@ -34,7 +40,7 @@ class Listing:
         self._request, self._end_s = request, end_s
         chosen = sorted(set(request.shards))
         for shard in chosen:
-            table.topology.places(shard)  # raises for one that is not there
+            table.topology.places(shard)  # This raises an error for an unknown shard.
         self._binding: tuple[str | int, ...] = ("ListAccounts", *chosen)
         first, self._inner = _open(request.page_token, self._binding)
         shards = chosen or sorted(table.topology.shards)
@@ -45,7 +51,9 @@ class Listing:
         self._asked = 0
 
     def next(self) -> tuple[account_pb2.ListAccountsRequest, float] | None:
-        """What to ask of one shard, and until when; None: the page is complete."""
+        """Return the request for the next shard with its deadline, or None if the page is
+        complete.
+        """
         if not self._shards or self.page.next_page_token:
             return None
         partial, now_s = self._request.return_partial_success, time.monotonic()
@@ -65,7 +73,7 @@ class Listing:
         return part, self._end_s
 
     def answered(self, answer: Any) -> None:
-        """The shard's part of the page."""
+        """Add the response of the current shard to the page."""
         shard, self._inner = self._shards.pop(0), ""
         self.page.accounts.extend(answer.accounts)
         self.page.served.extend(answer.served)
@@ -74,7 +82,11 @@ class Listing:
             self._stop(shard, answer.next_page_token)
 
     def failed(self, error: errors.MailraftError) -> None:
-        """The shard cannot be read: named in the page, if the caller takes that; else raised."""
+        """Handle the failure of the current shard.
+
+        If the error is temporary and the caller accepts partial results, the shard is listed as
+        unreachable. Otherwise the error is raised.
+        """
         passing = isinstance(error, errors.UnavailableError | errors.TimedOutError)
         if not passing or not self._request.return_partial_success:
             raise error
@@ -82,7 +94,7 @@ class Listing:
         self._inner = ""
 
     def _stop(self, shard: int, inner: str) -> None:
-        """The next page goes on there."""
+        """End the page with a token that resumes at the given shard and its own page token."""
         token = f"{shard}.{inner}".encode()
         self.page.next_page_token = tokens.page_token(self._binding, token)
 

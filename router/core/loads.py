@@ -1,5 +1,7 @@
-"""How each node does, as seen from here: how busy it is (what is open there times how long its
-answers take, an exponentially weighted mean), and whether it failed a short while ago.
+"""The load and health of each node, as one client or router observes them.
+
+A node's load is the number of calls in flight multiplied by an exponentially weighted moving
+average of its latency. A node is suspect for a short time after a failure.
 """
 
 from __future__ import annotations
@@ -14,18 +16,18 @@ from types import TracebackType
 from mailraft.router.core.failures import LostError, NoAnswerError, UnreachableError, failure
 from mailraft.wire import errors
 
-# The weight of the newest answer.
+# This is the weight of the newest sample in the moving average.
 WEIGHT = 0.2
-# A try that was left without an answer would have taken longer: it counts for so many times its
-# time, and at once.
+# An abandoned attempt would have taken longer than it ran, so its elapsed time is multiplied by
+# this factor and replaces a lower average immediately.
 LEFT = 4.0
-# A node that was slow and is not asked any more is forgiven in time: else nobody would ever notice
-# that it has become fast.
+# The latency estimate decays with this time constant. Otherwise a slow node would get no more
+# calls, and its recovery would never be noticed.
 FORGIVEN_S = 5.0
-# Of a node that was never asked, and the least of any: below it differences are those of our own
-# event loop, and one late turn of it would decide for seconds.
+# This is the latency assumed for an unknown node, and the minimum for any node. Smaller differences
+# come from the local event loop, and one slow iteration would skew the choice for seconds.
 TAKES_MIN_S = 0.005
-# For how long a node that could not be reached, or did not answer, is tried last.
+# A node that was unreachable or did not respond is tried last for this long.
 SUSPECT_S = 3.0
 
 _NEVER_S = float("-inf")
@@ -34,64 +36,73 @@ _NEVER_S = float("-inf")
 @dataclass(slots=True)
 class Load:
     open: int = 0
-    connected: bool = False  # something was answered; the first answer's time is that of connecting
+    # The first response is not sampled, because it includes connection setup.
+    connected: bool = False
     takes_s: float = 0.0
-    known_s: float = 0.0  # when takes_s was so
-    full_until_s: float = _NEVER_S  # it said so
+    known_s: float = 0.0  # The latency was last updated at this time.
+    full_until_s: float = _NEVER_S  # This comes from the node's retry delay.
     suspect_until_s: float = _NEVER_S
-    answered_s: float = _NEVER_S  # anything
+    answered_s: float = _NEVER_S  # The last response of any kind arrived at this time.
 
 
 class Loads:
-    """By address. now: a monotonic clock, in seconds. Usable from several threads."""
+    """A thread-safe table of the load and health of nodes, by address.
+
+    `now` is a monotonic clock.
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._loads: dict[str, Load] = {}
         self._lock = threading.Lock()
-        self._suspect_until_s = _NEVER_S  # the latest of all
+        self._suspect_until_s = _NEVER_S  # This is the latest such time of all nodes.
 
-    # ---- whether it lives ------------------------------------------------------------------------
+    # ---- health ----------------------------------------------------------------------------------
 
     def suspect(self, address: str) -> bool:
-        """Whether it failed a short while ago."""
+        """Return True if the node at this address has failed recently."""
         load = self._loads.get(address)
         return load is not None and load.suspect_until_s > self._now()
 
     def any_suspect(self) -> bool:
-        """False: none is."""
+        """Return True if some node may have failed recently.
+
+        False means that no node is suspect.
+        """
         return self._suspect_until_s > self._now()
 
     def answered(self, address: str) -> None:
-        """It lives."""
+        """Record that a node has responded, which clears its suspect status."""
         load = self._load(address)
         load.answered_s, load.suspect_until_s = self._now(), _NEVER_S
 
     def lost(self, address: str) -> None:
-        """It cannot be reached, or does not answer."""
+        """Mark a node as suspect because it is unreachable or does not respond."""
         self._load(address).suspect_until_s = self._suspect_until_s = self._now() + SUSPECT_S
 
     def failure(
         self, address: str, error: errors.MailraftError, began_s: float | None = None
     ) -> errors.MailraftError:
-        """What a failed call says: the node's own error, or UnreachableError or LostError. `error`
-        is gRPC's own, translated.
+        """Classify the error of a failed call, update the node's health, and return the new error.
+
+        `error` is the result of errors.from_rpc_error. The returned error is the node's own error,
+        an UnreachableError or a LostError.
         """
         said = failure(address, error)
         if said.reason:
             self.answered(address)
         elif isinstance(said, NoAnswerError):
-            # A slow call among others that are answered says nothing about the node.
+            # One slow call does not make a node suspect if the node has answered other calls since.
             if began_s is None or self._load(address).answered_s < began_s:
                 self.lost(address)
         elif isinstance(said, LostError | UnreachableError):
             self.lost(address)
         return said
 
-    # ---- how busy it is --------------------------------------------------------------------------
+    # ---- load ------------------------------------------------------------------------------------
 
     def began(self, address: str) -> float:
-        """A try begins; when, to be handed to `ended`."""
+        """Record the start of an attempt, and return the start time to pass to `finish_attempt`."""
         with self._lock:
             (self._loads.get(address) or self._load(address)).open += 1
         return self._now()
@@ -105,8 +116,10 @@ class Loads:
         error: errors.MailraftError | None = None,
         answered: bool = True,
     ) -> None:
-        """A try is over. sampled: it is of a kind whose time says how fast the node is. answered:
-        not with an error, nor left before it was.
+        """Record the end of an attempt at a node.
+
+        `sampled` is True if the latency of this kind of call indicates the node's speed.
+        `succeeded` is False if the attempt failed or was abandoned.
         """
         now_s = self._now()
         with self._lock:
@@ -114,7 +127,7 @@ class Loads:
             load.open -= 1
             if isinstance(error, errors.OverloadedError):
                 load.full_until_s = now_s + (error.retry_after_ms or 0) / 1000
-            # A refusal is quick, and says nothing of how long an answer takes.
+            # A rejection is fast, so it does not indicate the latency of a successful call.
             answered = answered and error is None
             connected, load.connected = load.connected, load.connected or answered
             if not sampled:
@@ -130,11 +143,11 @@ class Loads:
                     load.takes_s, load.known_s = least_s, now_s
 
     def measured(self, address: str, *, sampled: bool) -> AbstractContextManager[None]:
-        """Around a try."""
+        """Record the start of an attempt, and return a context manager that records its end."""
         return _Measured(self, address, sampled, self.began(address))
 
     def cost(self, address: str) -> float:
-        """Seconds of waiting that one more call there stands for."""
+        """Return the estimated waiting time, in seconds, of one more call to this node."""
         load = self._loads.get(address)
         if load is None:
             return TAKES_MIN_S
@@ -146,7 +159,7 @@ class Loads:
         return (load.open + 1) * max(TAKES_MIN_S, _takes_s(load, now_s))
 
     def keep(self, addresses: set[str]) -> None:
-        """Forget all others that have nothing open."""
+        """Forget all nodes that are not in `addresses` and have no attempts in flight."""
         for address, load in list(self._loads.items()):
             if address not in addresses and not load.open:
                 del self._loads[address]
@@ -161,7 +174,7 @@ def _takes_s(load: Load, now_s: float) -> float:
 
 
 class _Measured(AbstractContextManager[None]):
-    """As a generator it would cost twice as much, on the way of every call."""
+    """A context manager that records the end of an attempt. A generator would be twice as slow."""
 
     __slots__ = ("_address", "_began_s", "_loads", "_sampled")
 

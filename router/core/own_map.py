@@ -1,4 +1,4 @@
-"""ClusterService from the map that is held here, without asking a node."""
+"""Responses to ClusterService requests from the local routing table, without calling a node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def answer(
     request: Message,
     capabilities: cluster_pb2.GetCapabilitiesResponse | None,
 ) -> Message | None:
-    """The response, or None when a node knows better."""
+    """Return the response to a ClusterService request, or None if a node must answer it."""
     if isinstance(request, cluster_pb2.GetClusterMapRequest):
         return cluster_pb2.GetClusterMapResponse(map=map_since(table, request.known_epoch))
     if isinstance(request, cluster_pb2.LocateRequest):
@@ -35,7 +35,13 @@ def answer(
 def generate_updates(
     table: RoutingTable, request: cluster_pb2.WatchClusterMapRequest
 ) -> Iterator[cluster_pb2.WatchClusterMapResponse]:
-    """The map now and with each new epoch, leaders as they change, else a heartbeat. Never ends."""
+    """Yield WatchClusterMap updates forever.
+
+    The caller waits for a table change between updates.
+
+    An update contains the map if its epoch is new to the watcher, and the leaders that have
+    changed. An update with neither serves as a heartbeat.
+    """
     sent: dict[int, tuple[int, int]] = {}
     epoch = request.known_epoch
     while True:
@@ -52,7 +58,9 @@ def generate_updates(
 
 
 def map_since(table: RoutingTable, known_epoch: int) -> cluster_pb2.ClusterMap:
-    """The map with the newest leader hints; only these for a caller that has the epoch already."""
+    """Return the cluster map with the newest leader hints, or only the hints if the epoch is
+    known.
+    """
     topology = table.topology
     current = cluster_pb2.ClusterMap(cluster_id=topology.cluster_id, epoch=topology.epoch)
     hints = {hint.shard: hint for hint in table.leaders()}

@@ -1,4 +1,4 @@
-"""A delivery on its way: its recipients by shard, and what became of each."""
+"""The splitting of a delivery by shard, and the collection of the result of each recipient."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from mailraft.v1 import delivery_pb2, error_pb2
 from mailraft.wire import errors, limits
 
-# What a recipient's result may say that is worth another try; the rest is its answer.
+# A recipient result with one of these reasons is retried. Any other result is final.
 RETRIED = frozenset(
     {
         error_pb2.ERROR_REASON_NOT_LEADER,
@@ -22,8 +22,10 @@ RETRIED = frozenset(
 
 
 class Part:
-    """The recipients of a delivery that live in one shard. `waiting`: those without an answer yet,
-    by their place in the delivery.
+    """The part of a delivery that goes to one shard.
+
+    `pending` holds the indexes, within the delivery, of the recipients that have no final result
+    yet.
     """
 
     def __init__(
@@ -38,7 +40,7 @@ class Part:
         self._delivery, self._results = delivery, results
 
     def message(self) -> delivery_pb2.Delivery:
-        """What is sent for those who wait."""
+        """Return the Delivery message for the recipients that are still pending."""
         recipients = self._delivery.recipients
         if len(self.waiting) == len(recipients):
             return self._delivery
@@ -49,11 +51,13 @@ class Part:
         return message
 
     def answered(self, results: Sequence[delivery_pb2.RecipientResult]) -> None:
-        """Take the answers to `message`. Raises the error that matters most of those that are worth
-        another try.
+        """Store the final results of an attempt, and raise an error if any recipient must be
+        retried.
         """
         if len(results) != len(self.waiting):
-            raise errors.InternalError(f"{len(results)} results for {len(self.waiting)} recipients")
+            raise errors.InternalError(
+                f"the server returned {len(results)} results for {len(self.waiting)} recipients"
+            )
         waiting: list[int] = []
         worst: delivery_pb2.RecipientResult | None = None
         for index, result in zip(self.waiting, results, strict=True):
@@ -61,7 +65,7 @@ class Part:
                 self._results[index] = result
                 continue
             waiting.append(index)
-            # A fate that is not known decides what may be said in the end.
+            # COMMIT_UNKNOWN takes precedence, because it determines the final error of the call.
             if worst is None or result.reason == error_pb2.ERROR_REASON_COMMIT_UNKNOWN:
                 worst = result
         self.waiting = waiting
@@ -74,7 +78,7 @@ class Part:
             )
 
     def failed(self, error: errors.MailraftError) -> None:
-        """Answer those who still wait with an error."""
+        """Set the result of every pending recipient to `error`."""
         for index in self.waiting:
             self._results[index] = result_of(error)
 
@@ -82,12 +86,14 @@ class Part:
 def split(
     delivery: delivery_pb2.Delivery, shard_of: Callable[[str], int]
 ) -> tuple[list[Part], list[delivery_pb2.RecipientResult]]:
-    """The parts of a delivery, none if it is refused as a whole; and the results that they fill in,
-    one for each recipient in order.
+    """Split a delivery by shard, and return the parts and the result list that they fill in.
+
+    The list has one result per recipient, in order. If the whole delivery is invalid, there are no
+    parts and every result holds the error.
     """
     recipients = delivery.recipients
     results = [_NO_RESULT] * len(recipients)
-    if len(recipients) == 1:  # nearly all of them
+    if len(recipients) == 1:  # This is the common case.
         return [Part(delivery, shard_of(recipients[0].account_id), [0], results)], results
     refused = _refused(delivery)
     if refused is not None:
@@ -102,13 +108,13 @@ _NO_RESULT = delivery_pb2.RecipientResult()
 
 
 def settles_one(result: delivery_pb2.DeliveryResult) -> bool:
-    """Whether it is the last word on a delivery to one recipient."""
+    """Return True if the result of a delivery to one recipient is final and needs no retry."""
     recipients = result.recipients
     return len(recipients) == 1 and recipients[0].reason not in RETRIED
 
 
 def result_of(error: errors.MailraftError) -> delivery_pb2.RecipientResult:
-    """An error, as a recipient's result says it."""
+    """Convert an error to a RecipientResult."""
     return delivery_pb2.RecipientResult(
         code=error.code.value[0],
         reason=error.reason,
@@ -118,15 +124,16 @@ def result_of(error: errors.MailraftError) -> delivery_pb2.RecipientResult:
 
 
 def _refused(delivery: delivery_pb2.Delivery) -> errors.MailraftError | None:
-    """Why no node may get its part: too many recipients, or one of them twice.
+    """Return an error if a delivery has too many recipients or a duplicate one, otherwise None.
 
-    Either refuses the whole delivery, as at a node; one that is split must not do more.
+    A node rejects such a delivery entirely, so splitting it by shard must not let parts of it
+    succeed.
     """
     names = [each.account_id for each in delivery.recipients]
     if len(names) > limits.RECIPIENTS_PER_DELIVERY_MAX:
-        what = f"1 to {limits.RECIPIENTS_PER_DELIVERY_MAX}"
+        what = f"must have 1 to {limits.RECIPIENTS_PER_DELIVERY_MAX} entries"
     elif len(set(names)) != len(names):
-        what = "without repetition"
+        what = "must not contain duplicates"
     else:
         return None
     return errors.BadFieldError(f"recipients: {what}", fields={"recipients": what})

@@ -1,5 +1,6 @@
-"""What the calls of one client or router share about their retries: how many there may be, and how
-long one try may take (docs/decisions/0011-retries-and-hedges.md).
+"""The retry budget and adaptive timeouts that all calls of one client or router share.
+
+See docs/decisions/0011-retries-and-hedges.md.
 """
 
 from __future__ import annotations
@@ -9,23 +10,23 @@ import threading
 from collections import Counter
 from dataclasses import dataclass, field
 
-# Retries after a try that cost a server its work: a fifth of all calls, and at once as many as the
-# loss of one node may break. What is only sent elsewhere (NOT_LEADER and the like) costs nothing.
+# Retries that may duplicate a server's work are limited to a fifth of all calls. The reserve covers
+# the burst of calls that the loss of one node interrupts. A redirect such as NOT_LEADER is free.
 RETRY_RATIO = 0.2
 RETRY_RESERVE = 2_048
 
-# The shortest time that a try gets, which is also the first: RFC 6298 sections 2.1 and 2.4.
+# This is the initial and the minimum timeout of an attempt (RFC 6298, sections 2.1 and 2.4).
 TRY_TIMEOUT_S = 1.0
-# Shares of the newest answer in the mean and in its deviation, and how many deviations are allowed
-# for (section 2.3).
+# These are the weights of a new sample in the mean and in the deviation, and the number of
+# deviations that the timeout adds to the mean (RFC 6298, section 2.3).
 _MEAN_SHARE, _DEVIATION_SHARE, _DEVIATIONS = 1 / 8, 1 / 4, 4
 
 
 class Budget:
-    """A token bucket that calls fill and extra calls empty, as gRPC's retry throttling (A6) and
-    Finagle's RetryBudget: of n calls at most ratio * n + reserve are followed by an extra one.
+    """A thread-safe token bucket that limits retries or hedged reads to a share of all calls.
 
-    Usable from several threads.
+    For n calls, it allows at most ratio * n + reserve extra attempts. It works like gRPC's retry
+    throttling (proposal A6) and Finagle's RetryBudget.
     """
 
     def __init__(self, ratio: float, reserve: float) -> None:
@@ -34,13 +35,13 @@ class Budget:
         self._lock = threading.Lock()
 
     def earn(self) -> None:
-        """One call was made."""
+        """Add the tokens that one call earns."""
         if self._tokens < self._reserve:
             with self._lock:
                 self._tokens = min(self._reserve, self._tokens + self._ratio)
 
     def spend(self) -> bool:
-        """Whether there may be an extra call; if so, it counts as made."""
+        """Take a token for one extra attempt and return True, or return False if there is none."""
         with self._lock:
             if self._tokens < 1:
                 self.refused += 1
@@ -51,19 +52,19 @@ class Budget:
 
 
 class TryTimeout:
-    """How long a try may take, learnt from those before it, as TCP learns when to send again.
+    """An attempt timeout that adapts to observed latencies, like TCP's retransmission timeout.
 
-    A cluster that is only slow answers in its own time. Tries that end before it does cost it every
-    answer twice, and callers an error long before their deadline. Usable from several threads: a
-    race costs a sample, no more.
+    If the cluster is only slow, a fixed timeout would make it execute every request twice and would
+    fail calls long before their deadline. Threads can share this class without a lock, because a
+    race loses at most one sample.
     """
 
     def __init__(self) -> None:
-        self.timeout_s = TRY_TIMEOUT_S  # of the first try of a call
+        self.timeout_s = TRY_TIMEOUT_S  # This applies to the first attempt of a call.
         self._mean_s = self._deviation_s = 0.0
 
     def took(self, answer_s: float) -> None:
-        """A try was answered."""
+        """Update the timeout with the latency of a successful attempt."""
         if not self._mean_s:
             self._mean_s, self._deviation_s = answer_s, answer_s / 2
         else:
@@ -73,16 +74,18 @@ class TryTimeout:
         self.timeout_s = max(TRY_TIMEOUT_S, self._mean_s + _DEVIATIONS * self._deviation_s)
 
     def missed(self, timeout_s: float) -> None:
-        """A try had no answer in that time: too little, until an answer says otherwise."""
+        """Raise the timeout to twice `timeout_s`, which has just expired, until the next
+        response.
+        """
         self.timeout_s = max(self.timeout_s, 2 * timeout_s)
 
 
 @dataclass(slots=True)
 class Retries:
-    """Of all calls of one client or router."""
+    """The retry budget, retry counters and adaptive timeouts of one client or router."""
 
     budget: Budget = field(default_factory=lambda: Budget(RETRY_RATIO, RETRY_RESERVE))
-    reasons: Counter[str] = field(default_factory=Counter)  # why the try before each failed
+    reasons: Counter[str] = field(default_factory=Counter)  # This counts retries by cause.
     read_timeout: TryTimeout = field(default_factory=TryTimeout)
     write_timeout: TryTimeout = field(default_factory=TryTimeout)
     chance: random.Random = field(default_factory=random.Random)

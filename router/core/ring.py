@@ -1,8 +1,8 @@
-"""Consistent hashing, pure: slots -> shards in even ranges, and a ring of nodes to choose from.
+"""Consistent hashing: the even division of slots among shards, and a hash ring of nodes.
 
-Each node has points on the ring (virtual nodes) in proportion to its weight. To choose nodes
-for a key walks the ring from the key's own point and takes the first that suit. The same input
-gives the same walk on every machine.
+Each node has a number of points on the ring (virtual nodes) that is proportional to its weight. To
+choose nodes for a key, the caller walks the ring from the key's hash and takes the first suitable
+nodes. The same input gives the same order on every machine.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ import xxhash
 from mailraft.wire.slots import SLOTS
 
 SHARDS_MAX = SLOTS
-POINTS_PER_SHARE = 32  # virtual nodes of a node of weight 1,000
+POINTS_PER_SHARE = 32  # A node of weight 1,000 has this many virtual nodes.
 WEIGHT_SHARE_MILLI = 1_000
 
 
 def slot_ranges(shards: int) -> list[tuple[int, int]]:
-    """First and last slot of each shard, in order: sizes differ by one at most."""
+    """Return the first and last slot of each shard. The range sizes differ by at most one."""
     if not 1 <= shards <= SHARDS_MAX:
-        raise ValueError(f"1 to {SHARDS_MAX} shards, not {shards}")
+        raise ValueError(f"the number of shards must be 1 to {SHARDS_MAX}, not {shards}")
     starts = [SLOTS * shard // shards for shard in range(shards + 1)]
     return [(first, after - 1) for first, after in itertools.pairwise(starts)]
 
 
 class Ring:
-    """Nodes on a circle of hashes; `weights_milli` has each node's weight, in thousandths."""
+    """A consistent hash ring of nodes. `weights_milli` maps node ids to weights in thousandths."""
 
     def __init__(self, weights_milli: Mapping[int, int]) -> None:
         points = sorted(
@@ -41,7 +41,7 @@ class Ring:
         self._owners = [owner for _, owner in points]
 
     def walk(self, key: str) -> Iterator[int]:
-        """Every node once, in the order in which the key prefers them."""
+        """Yield every node id once, in ring order, starting at the hash of `key`."""
         start = bisect.bisect(self._points, _hash(key))
         seen = set()
         for stretch in (range(start, len(self._owners)), range(start)):

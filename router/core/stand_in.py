@@ -1,4 +1,4 @@
-"""The cluster as a client sees it that sends everything through routers."""
+"""The placeholder cluster map of a client that sends all its requests through routers."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from mailraft.wire.slots import SLOTS
 def stand_in_map(
     targets: Sequence[str], capabilities: cluster_pb2.GetCapabilitiesResponse | None = None
 ) -> cluster_pb2.ClusterMap:
-    """One shard that each target holds and the first leads. Epoch 0: older than any real one.
+    """Return a map with a single shard, which every target holds and the first target leads.
 
-    capabilities: of the targets. The level of writes that name none decides how long to wait.
+    Its epoch is 0, which is older than any real map. `capabilities` supplies the cluster's default
+    write acknowledgement level, which determines the timeout of writes that specify no level.
     """
     nodes = [
         cluster_pb2.Node(id=number, name=f"target-{number}", address=address)

@@ -1,4 +1,4 @@
-"""Whose the accounts in a stream of Watch are, where several watches share it. Does no I/O."""
+"""The record of which caller's watch owns each account on a shared Watch stream."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from typing import Generic, TypeVar
 
 from mailraft.v1 import change_pb2
 
-# A node takes no more in one stream, nor does a router.
+# Nodes and routers accept at most this many accounts on one stream.
 ACCOUNTS_PER_STREAM_MAX = 10_000
-# A caller that does not read its events ends its watch.
+# A watch is closed if its caller leaves this many events unread.
 EVENTS_WAITING_MAX = 4_096
-# Nodes and routers send one when there is nothing else. A server that does not is left for another.
+# Nodes and routers send a heartbeat on an idle stream at this interval. A client switches to
+# another server after two intervals of silence.
 HEARTBEAT_S = 15.0
 SILENT_S = 2 * HEARTBEAT_S
 
@@ -19,8 +20,11 @@ Watch = TypeVar("Watch")
 
 
 class Subscriptions(Generic[Watch]):
-    """A server has one subscription of an account in a stream: so two watches of the same account
-    need two streams. What a watch has left is free again once the server has said that it ended.
+    """The subscriptions of one Watch stream, each mapped to the caller's watch that owns it.
+
+    A server keeps one subscription per account and stream, so two watches of the same account need
+    two streams. After an unsubscribe, the account can be subscribed again only when the server has
+    confirmed the end.
     """
 
     def __init__(self) -> None:
@@ -29,11 +33,11 @@ class Subscriptions(Generic[Watch]):
 
     @property
     def watches(self) -> Mapping[str, Watch]:
-        """By account."""
+        """The watch of each subscribed account, by account id."""
         return self._watches
 
     def has_room(self, account_id: str) -> bool:
-        """Whether another watch can subscribe the account in this stream."""
+        """Return True if this stream can accept a new subscription to the account."""
         taken = account_id in self._watches or account_id in self._leaving
         return not taken and len(self._watches) + len(self._leaving) < ACCOUNTS_PER_STREAM_MAX
 
@@ -41,19 +45,24 @@ class Subscriptions(Generic[Watch]):
         self._watches[account_id] = watch
 
     def leave(self, account_id: str) -> change_pb2.WatchRequest:
-        """Its watch gets no more events; what to ask of the server."""
+        """Remove the subscription to an account, and return the unsubscribe request for the
+        server.
+        """
         del self._watches[account_id]
         self._leaving.add(account_id)
         unsubscribe = change_pb2.WatchUnsubscribe()
         return change_pb2.WatchRequest(account_id=account_id, unsubscribe=unsubscribe)
 
     def take(self, response: change_pb2.WatchResponse) -> Watch | None:
-        """The watch that gets an event; None: nobody any more, or it is a heartbeat."""
+        """Update the subscriptions for an event, and return the watch that should receive it.
+
+        Return None for a heartbeat, or for an event of an account that has been unsubscribed.
+        """
         account_id = response.account_id
         if response.WhichOneof("event") != "end":
             return self._watches.get(account_id)
         if account_id in self._leaving:
-            if not response.end.code:  # else it ended by itself just before
+            if not response.end.code:  # An error is not the confirmation of the unsubscribe.
                 self._leaving.remove(account_id)
             return None
         return self._watches.pop(account_id, None)

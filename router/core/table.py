@@ -1,7 +1,8 @@
-"""The routing table: account -> slot -> shard -> replicas -> addresses, and who leads.
+"""The routing table, which maps accounts to slots, shards, replicas and addresses, and knows
+leaders.
 
-The map is immutable and replaced as a whole when its epoch rises; who leads is a small cache of
-hints, of which the one with the higher term wins.
+The cluster map is immutable and is replaced entirely when its epoch rises. Leaders are kept in a
+small cache of hints, in which the hint with the higher Raft term wins.
 """
 
 from __future__ import annotations
@@ -14,17 +15,17 @@ from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import bodies, errors
 from mailraft.wire.slots import SLOTS, slot_of
 
-# What serves the whole cluster (the meta group) has a leader too, under this number.
+# This pseudo shard number stands for the whole cluster. Its leader is that of the meta group.
 CLUSTER = -1
 
 
 class WrongClusterError(ValueError):
-    """The map, or the server, is of another cluster."""
+    """The cluster map or the server belongs to a different cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a replica is. node_id 0: known by its address only."""
+    """The location of a replica or node. A `node_id` of 0 means that only the address is known."""
 
     node_id: int
     address: str
@@ -35,7 +36,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    place: Place | None  # None: it is in doubt, the term still counts
+    place: Place | None  # None means that the leader is unknown, but the term still applies.
     term: int
 
 
@@ -43,17 +44,19 @@ _NOBODY = Leader(None, 0)
 
 
 class Topology:
-    """One cluster map, indexed. Immutable."""
+    """An immutable cluster map with indexes for looking up shards and replicas."""
 
     def __init__(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         if cluster_map.slot_count not in (0, SLOTS):
-            raise ValueError(f"a map of {cluster_map.slot_count} slots, not {SLOTS}")
+            raise ValueError(
+                f"the cluster map has {cluster_map.slot_count} slots instead of {SLOTS}"
+            )
         self.map = cluster_map
         self.cluster_id = cluster_map.cluster_id
         self.epoch = cluster_map.epoch
         self.policy = cluster_map.policy
         self.feature_level = cluster_map.feature_level
-        self.dictionary = bodies.dictionary_at(cluster_map.feature_level)  # that all can open
+        self.dictionary = bodies.dictionary_at(cluster_map.feature_level)  # All nodes support it.
         self.nodes: Mapping[int, cluster_pb2.Node] = {node.id: node for node in cluster_map.nodes}
         self.shards: Mapping[int, cluster_pb2.Shard] = {
             shard.id: shard for shard in cluster_map.shards
@@ -86,13 +89,16 @@ class Topology:
         return self._range_shards[bisect(self._firsts, slot) - 1]
 
     def places(self, shard: int) -> tuple[Place, ...]:
-        """The replicas of a shard, or every node for CLUSTER; raises ShardNotFoundError."""
+        """Return the endpoints of a shard's replicas, or of all nodes for CLUSTER.
+
+        Raises ShardNotFoundError for an unknown shard.
+        """
         if shard == CLUSTER:
             return self.cluster_places
         try:
             return self._places[shard]
         except KeyError:
-            raise errors.ShardNotFoundError(f"there is no shard {shard}") from None
+            raise errors.ShardNotFoundError(f"shard {shard} does not exist") from None
 
     def _places_of(self, shard: cluster_pb2.Shard) -> tuple[Place, ...]:
         return tuple(
@@ -109,7 +115,7 @@ class Topology:
 
 
 class RoutingTable:
-    """The newest map that is known, and the leaders."""
+    """The newest known cluster map, together with the last known leader of each shard."""
 
     def __init__(self, cluster_map: cluster_pb2.ClusterMap) -> None:
         self.topology = Topology(cluster_map)
@@ -124,14 +130,19 @@ class RoutingTable:
 
     @property
     def version(self) -> int:
-        """Rises with everything that changes here."""
+        """A counter that rises when a new map is installed or a new leader becomes known."""
         return self._version
 
     def install(self, cluster_map: cluster_pb2.ClusterMap) -> bool:
-        """Take a map if it is newer; its leader hints in any case. Raises WrongClusterError."""
+        """Install a cluster map if it is newer, and its leader hints in any case.
+
+        Return True if the map was newer. Raises WrongClusterError for a map of another cluster.
+        """
         known = self.topology.cluster_id
         if cluster_map.cluster_id and known and cluster_map.cluster_id != known:
-            raise WrongClusterError(f"a map of cluster {cluster_map.cluster_id}, not {known}")
+            raise WrongClusterError(
+                f"the cluster map belongs to cluster {cluster_map.cluster_id}, not to {known}"
+            )
         newer = cluster_map.epoch > self.epoch
         if newer:
             self.topology = Topology(cluster_map)
@@ -149,11 +160,10 @@ class RoutingTable:
         return known.place if known else None
 
     def peers(self, shard: int, leader: str) -> list[str]:
-        """The addresses that know whether another node leads a shard in place of a silent leader:
-        its fellow voters.
+        """Return the addresses of a shard's other voters, which know if `leader` has been replaced.
 
-        None for a map that stands in for routers: they pass calls on, and what they know of the
-        cluster is not for who shall go through them.
+        The list is empty for a placeholder map, because a client that uses routers must not install
+        the real cluster map.
         """
         if not self.epoch or shard not in self.topology.shards:
             return []
@@ -161,12 +171,12 @@ class RoutingTable:
         return [each.address for each in places if each.voter and each.address != leader]
 
     def replaced(self, shard: int, leader: str) -> bool:
-        """Whether another node than the one at this address is known to lead a shard."""
+        """Return True if the known leader of a shard has an address other than `leader`."""
         known = self.leader(shard)
         return known is not None and known.address != leader
 
     def leaders(self) -> list[cluster_pb2.LeaderHint]:
-        """All hints, as messages of the API."""
+        """Return the known leaders of all shards as LeaderHint messages."""
         return [
             cluster_pb2.LeaderHint(
                 shard=shard,
@@ -181,7 +191,7 @@ class RoutingTable:
     def hint(
         self, shard: int, *, term: int, node_id: int = 0, replica_id: int = 0, address: str = ""
     ) -> bool:
-        """Learn who leads, unless a higher term is known. True if it was another node."""
+        """Record the leader of a shard unless a higher term is known. Return True if it changed."""
         known = self._leaders.get(shard, _NOBODY)
         place = self._place(shard, node_id, replica_id, address)
         if term < known.term or place is None:
@@ -193,20 +203,24 @@ class RoutingTable:
         return True
 
     def confirm(self, shard: int, place: Place) -> None:
-        """A node has done what only a leader does."""
+        """Record an endpoint as a shard's leader because it has served a request that needs the
+        leader.
+        """
         known = self._leaders.get(shard, _NOBODY)
         if known.place is None or known.place.address != place.address:
             self._leaders[shard] = Leader(place, known.term)
             self._bump()
 
     def doubt(self, shard: int, address: str) -> None:
-        """A node does not lead, or cannot be reached: forget it if it was held for the leader."""
+        """Forget the leader of a shard if it has this address, which failed or is not the
+        leader.
+        """
         known = self._leaders.get(shard)
         if known is not None and known.place is not None and known.place.address == address:
             self._leaders[shard] = Leader(None, known.term)
 
     def failed(self, shard: int, address: str, error: errors.MailraftError) -> None:
-        """Learn from a failed try who leads, or that it is not known."""
+        """Update the known leader of a shard after an attempt at `address` has failed."""
         if isinstance(
             error, errors.ReplicaLaggingError | errors.ReplyFullError | errors.OverloadedError
         ):
@@ -215,7 +229,10 @@ class RoutingTable:
         self.learn(shard, error)
 
     def learn(self, shard: int, error: errors.MailraftError) -> bool:
-        """Take the leader from a NOT_LEADER; True when that says where to try next."""
+        """Record the leader that a NOT_LEADER error names.
+
+        Return True if the known leader changed.
+        """
         detail = error.detail
         if not isinstance(detail, error_pb2.NotLeader):
             return False
