@@ -1,6 +1,6 @@
-"""Code shared by clients, routers and nodes: slots, limits, errors, tokens, bodies, credentials.
+"""Code shared by clients, routers and nodes: slots, limits, errors, tokens, bodies and TLS.
 
-It imports no other mailraft package except the generated stubs.
+This package imports no other mailraft package except the generated stubs and `mailraft.mime`.
 """
 
 from mailraft.wire.moved import install_import_aliases

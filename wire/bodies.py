@@ -1,14 +1,15 @@
-"""The format of stored and replicated message bodies: compressed, with a checksum.
+"""The format in which message bodies are stored and replicated: compressed, with a checksum.
 
+A stored body has this layout:
     u8 format (1) | u8 codec | u8 cipher (0, reserved) | u8 0
-    | u32 crc32c of what follows, little-endian | payload
+    | u32 CRC-32C of the payload, little-endian | payload
 
-codec: 0 identity, 1 zstd, 2 zstd with the mail dictionary. The checksum is of the stored bytes, so
-a copy can be verified without opening it.
+The codec is 0 for uncompressed data, 1 for zstd, and 2 for zstd with the mail dictionary. The
+checksum covers the stored bytes, so a copy can be verified without decompressing it.
 
-The mail dictionary is text that most mail has some of (mail_dictionary_1.txt, its lines ended by
-CRLF), as a raw-content dictionary of zstd: what is small anyway becomes a seventh smaller. Stored
-bodies need it for ever: that file never changes, a better one is a codec and a number of its own.
+The mail dictionary (mail_dictionary_1.txt with CRLF line endings) is a raw-content zstd dictionary
+of text that is common in email. It makes small messages about one seventh smaller. Stored bodies
+depend on it, so the file must never change; a better dictionary needs a new codec number.
 """
 
 from __future__ import annotations
@@ -27,23 +28,23 @@ _HEADER = struct.Struct("<BBBBI")
 HEADER_BYTES = _HEADER.size
 _FORMAT, _IDENTITY, _ZSTD = 1, 0, 1
 ZSTD_LEVEL = 3
-# With the dictionary: 4% fewer bytes than level 3, for 25 us a mail more.
+# With the dictionary, level 4 saves about 4% over level 3 at a small CPU cost.
 DICTIONARY_LEVEL = 4
-# Numbers of dictionaries, on the wire; behind _ZSTD, codecs.
+# These are the dictionary numbers of the API. The codec of a stored body is _ZSTD plus that number.
 NO_DICTIONARY, MAIL_DICTIONARY = 0, 1
-# Of larger bodies it saves less than 2 in 100.
+# For larger bodies, the dictionary saves less than 2%.
 MAIL_DICTIONARY_BYTES_MAX = 64 * 1024
 
 
 class _Compressors(threading.local):
-    """One of each per thread: making one costs more than compressing a mail with it."""
+    """The zstd compressors and decompressors of one thread, which are expensive to create."""
 
     def __init__(self) -> None:
         text = zstandard.ZstdCompressionDict(
             mail_dictionary(), dict_type=zstandard.DICT_TYPE_RAWCONTENT
         )
         text.precompute_compress(level=DICTIONARY_LEVEL)
-        # By the number of the dictionary.
+        # Both tuples are indexed by dictionary number.
         self.compress = (
             zstandard.ZstdCompressor(level=ZSTD_LEVEL).compress,
             zstandard.ZstdCompressor(level=DICTIONARY_LEVEL, dict_data=text).compress,
@@ -56,7 +57,7 @@ class _Compressors(threading.local):
 
 @cache
 def mail_dictionary() -> bytes:
-    """What frames with MAIL_DICTIONARY are made with."""
+    """Return the content of the zstd dictionary that has the number MAIL_DICTIONARY."""
     text = Path(__file__).with_name("mail_dictionary_1.txt").read_bytes()
     return text.replace(b"\n", b"\r\n")
 
@@ -65,26 +66,31 @@ _zstd = _Compressors()
 
 
 class BodyCorruptError(Exception):
-    """The stored bytes are not what was written."""
+    """A message body failed its checksum, size or format check."""
 
 
 def dictionary_at(feature_level: int) -> int:
-    """What every server of a cluster can open. 0: the level is not known."""
+    """Return the highest compression dictionary that every server supports at a feature level.
+
+    Pass 0 if the feature level is unknown.
+    """
     return MAIL_DICTIONARY if feature_level >= feature_levels.MAIL_DICTIONARY else NO_DICTIONARY
 
 
 def suited(known: int, size_bytes: int) -> int:
-    """The dictionary for a body of so many bytes, of those up to `known`."""
+    """Choose the compression dictionary for a body of this size, up to dictionary
+    `max_dictionary`.
+    """
     return known if size_bytes <= MAIL_DICTIONARY_BYTES_MAX else NO_DICTIONARY
 
 
 def compress(raw: bytes, dictionary: int = NO_DICTIONARY) -> bytes:
-    """One message as a zstd frame."""
+    """Compress one message into a zstd frame."""
     return _zstd.compress[dictionary](raw)
 
 
 def pack(raw: bytes, dictionary: int = NO_DICTIONARY) -> bytes:
-    """Compress one message, where that helps, and put its header before it."""
+    """Encode a message in the storage format, compressing it if that makes it smaller."""
     compressed = _zstd.compress[dictionary](raw)
     if len(compressed) < len(raw):
         return _frame(_ZSTD + dictionary, compressed)
@@ -92,41 +98,52 @@ def pack(raw: bytes, dictionary: int = NO_DICTIONARY) -> bytes:
 
 
 def pack_zstd(compressed: bytes, dictionary: int = NO_DICTIONARY) -> bytes:
-    """Frame what a client compressed; verify it first (open_zstd)."""
+    """Wrap a client's zstd frame in the storage format without compressing it again.
+
+    The caller must first verify the frame with `decompress`.
+    """
     return _frame(_ZSTD + dictionary, compressed)
 
 
 def open_zstd(compressed: bytes, size_bytes: int, dictionary: int = NO_DICTIONARY) -> bytes:
-    """Decompress with a bound on the output; BodyCorruptError unless it is size_bytes long."""
+    """Decompress a zstd frame, producing no more than `size_bytes` of output.
+
+    Raises BodyCorruptError if the frame is invalid or does not hold exactly `size_bytes`.
+    """
     if dictionary > MAIL_DICTIONARY:
-        raise BodyCorruptError(f"made with dictionary {dictionary}, which is not known here")
+        raise BodyCorruptError(f"the body uses the unknown compression dictionary {dictionary}")
     try:
-        # max_output_size binds only frames that do not declare their size (zstandard 0.25).
+        # In zstandard 0.25, max_output_size limits only frames that do not declare their size.
         declared = zstandard.frame_content_size(compressed)
         if declared not in (-1, size_bytes):
-            raise BodyCorruptError(f"zstd frame declares {declared} bytes, not {size_bytes}")
+            raise BodyCorruptError(
+                f"the zstd frame declares {declared} bytes, expected {size_bytes}"
+            )
         decompress = _zstd.decompress[dictionary]
         raw = decompress(compressed, max_output_size=size_bytes, allow_extra_data=False)
     except zstandard.ZstdError as error:
-        raise BodyCorruptError(f"not a zstd frame of {size_bytes} bytes: {error}") from error
+        raise BodyCorruptError(
+            f"invalid zstd frame (expected {size_bytes} bytes of content): {error}"
+        ) from error
     if len(raw) != size_bytes:
-        raise BodyCorruptError(f"zstd frame holds {len(raw)} bytes, not {size_bytes}")
+        raise BodyCorruptError(f"the zstd frame holds {len(raw)} bytes, expected {size_bytes}")
     return raw
 
 
 def unpack(packed: bytes, size_bytes: int) -> bytes:
-    """The raw message; raises BodyCorruptError when a bit of it changed."""
+    """Decode a stored body into the raw message. Raise BodyCorruptError if it is corrupt."""
     codec, payload = check(packed)
     if codec != _IDENTITY:
         return open_zstd(payload, size_bytes, codec - _ZSTD)
     if len(payload) != size_bytes:
-        raise BodyCorruptError(f"body holds {len(payload)} bytes, not {size_bytes}")
+        raise BodyCorruptError(f"the body holds {len(payload)} bytes, expected {size_bytes}")
     return payload
 
 
 def zstd_payload(packed: bytes, known: int = NO_DICTIONARY) -> tuple[bytes, int] | None:
-    """The zstd frame inside and its dictionary, for a reader that opens it itself and has the
-    dictionaries up to `known`; None when it cannot.
+    """Return the zstd frame and dictionary number of a stored body, without decompressing it.
+
+    Returns None if the body is uncompressed or needs a dictionary above `max_dictionary`.
     """
     codec, payload = check(packed)
     if codec == _IDENTITY or codec - _ZSTD > known:
@@ -139,7 +156,10 @@ def _frame(codec: int, payload: bytes) -> bytes:
 
 
 def check(packed: bytes) -> tuple[int, bytes]:
-    """Codec and payload. Raises BodyCorruptError when a bit of it changed; opens nothing."""
+    """Verify the header and checksum of a stored body, and return its codec and payload.
+
+    The payload is not decompressed. Raises BodyCorruptError if the body is corrupt.
+    """
     if len(packed) < HEADER_BYTES:
         raise BodyCorruptError("body is shorter than its header")
     form, codec, cipher, _, checksum = _HEADER.unpack_from(packed)

@@ -1,4 +1,4 @@
-"""Open channels, one an address, replaced when the certificates change."""
+"""A cache of gRPC channels, one per address, that is renewed when the certificates change."""
 
 from __future__ import annotations
 
@@ -9,12 +9,16 @@ import grpc
 
 from mailraft.wire.credentials import AnyCredentials, Options, open_channel
 
-# Calls on a channel of certificates that were changed may go on for so long.
+# After the certificates change, calls on the old channels have this long to finish.
 CALLS_END_S = 60.0
 
 
 class Channels:
-    """`to` is cheap: ask it before each call, rather than keep what it answers."""
+    """A cache of open gRPC channels by address.
+
+    Look up the channel before each call instead of keeping it, because channels are replaced when
+    the certificate files change. The lookup is cheap.
+    """
 
     def __init__(self, credentials: AnyCredentials, options: Options = ()) -> None:
         self._credentials, self._options = credentials, options
@@ -23,9 +27,12 @@ class Channels:
         self._closing: set[asyncio.Task[None]] = set()
 
     def to(self, address: str) -> grpc.aio.Channel:
-        """Raises InsecureAddressError for plain text to another machine."""
+        """Return the channel to an address, opening it if necessary.
+
+        Raises InsecureAddressError for a plaintext connection to a non-loopback address.
+        """
         stamp = self._credentials.stamp()
-        if stamp and stamp != self._stamp:  # certificates were changed
+        if stamp and stamp != self._stamp:  # The certificate files have changed.
             self._stamp = stamp
             for old in self._channels.values():
                 task = asyncio.create_task(old.close(CALLS_END_S))
@@ -39,12 +46,12 @@ class Channels:
         return channel
 
     async def keep(self, addresses: Iterable[str]) -> None:
-        """Close the channels to all others."""
+        """Close the channels to all addresses except the given ones."""
         gone = self._channels.keys() - set(addresses)
         await asyncio.gather(*(self._channels.pop(address).close(None) for address in gone))
 
     async def close(self) -> None:
-        """All of them."""
+        """Close all channels immediately."""
         await self.keep(())
         for task in tuple(self._closing):
             task.cancel()

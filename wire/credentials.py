@@ -1,10 +1,11 @@
-"""TLS, on by default and built here only; and the options of every channel and server.
+"""TLS credentials, and the gRPC options that every channel and server uses.
 
-    CERTS/ca.pem              signs all of them
-    CERTS/<name>.pem, .key    node-1, node-2, ..., router, gateway, client, admin
+TLS is on by default. A certificate directory has these files:
+    ca.pem              the certificate authority that signs all others
+    <name>.pem, .key    node-1, node-2, ..., router, gateway, client, admin
 
-Certificates name "mailraft", localhost and 127.0.0.1, so that a node can move to another address:
-who is trusted is decided by the authority that signed, not by host names.
+Certificates are issued for the names "mailraft", localhost and 127.0.0.1, so that a node can move
+to another address. Trust depends on the signing authority, not on host names.
 """
 
 from __future__ import annotations
@@ -20,30 +21,30 @@ import grpc
 from mailraft.wire import limits
 
 TARGET_NAME = "mailraft"
-# Around the largest message: framing, and the trailers of an error.
+# This margin above the largest message covers the framing and the trailers of an error.
 MESSAGE_ROOM_BYTES = 64 * 1024
 
-# A host that vanished without a word is noticed after KEEPALIVE_MS + KEEPALIVE_TIMEOUT_MS.
+# A host that fails silently is detected after KEEPALIVE_MS + KEEPALIVE_TIMEOUT_MS.
 KEEPALIVE_MS = 10_000
 KEEPALIVE_TIMEOUT_MS = 5_000
-# A restarted node is found again within RECONNECT_MAX_MS; within RESOLVE_MS more if its name has
-# another address meanwhile.
+# A client reconnects to a restarted node within RECONNECT_MAX_MS, plus RESOLVE_MS if the node's
+# host name now resolves to another address.
 RECONNECT_FIRST_MS = 100
 RECONNECT_MAX_MS = 500
 RESOLVE_MS = 1_000
 CONNECT_MAX_MS = 2_000
-# Connections end at times, so that new routers and nodes get their share. Streams have the grace
-# to end by themselves; what is left then is resumed by its client.
+# Connections have a maximum age, so that new routers and nodes receive their share of the load.
+# Streams may finish during the grace period, after which their clients must resume them.
 CONNECTION_AGE_MS = 30 * 60 * 1000
 CONNECTION_AGE_GRACE_MS = 10 * 60 * 1000
 METADATA_MAX_BYTES = 16 * 1024
-# At one port; the next is closed. Those count too that have not shown a certificate yet, for as
-# long as they may take for that.
+# A port closes connections beyond this number. Connections that are still in the TLS handshake
+# count too, until the handshake times out.
 CONNECTIONS_MAX = 4_096
 HANDSHAKE_MAX_MS = 10_000
-# Of one connection; a client of ours waits with the next until one has ended.
+# This limit applies per connection. The Python client waits for a free stream when it is reached.
 CONCURRENT_STREAMS_MAX = 1_024
-# Who pings more often than allowed is let go after so many.
+# A client that pings more often than allowed is disconnected after this many violations.
 PING_STRIKES_MAX = 2
 
 Options = Sequence[tuple[str, int | str]]
@@ -52,21 +53,21 @@ _MESSAGE_SIZES: Options = (
     ("grpc.max_receive_message_length", limits.RPC_MAX_BYTES + MESSAGE_ROOM_BYTES),
     ("grpc.max_send_message_length", limits.RPC_MAX_BYTES + MESSAGE_ROOM_BYTES),
     ("grpc.max_metadata_size", METADATA_MAX_BYTES),
-    # By itself gRPC refuses above the first at random, up to the second.
+    # By default, gRPC randomly rejects metadata between the soft limit and the absolute limit.
     ("grpc.absolute_max_metadata_size", METADATA_MAX_BYTES),
 )
-# What a stream may send ahead of its reader: by itself gRPC lets that grow to megabytes, and ten
-# downloads would be held in memory. At 1 ms to and fro it still carries 250 MiB/s.
+# These options fix the flow control window. By default, gRPC grows it to megabytes, so concurrent
+# downloads would be buffered in memory. This window still allows 250 MiB/s at a round trip of 1 ms.
 _WINDOWS: Options = (
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 256 * 1024),
 )
 _KEEPALIVE: Options = (
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
-    # The first is for bytes that TCP cannot deliver, the second for a ping without an answer.
+    # The first timeout applies to unacknowledged TCP data, and the second to an unanswered ping.
     ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
-    # By itself gRPC pings a connection without data, as that of a watch, only once a minute.
+    # By default, gRPC pings an idle connection, such as that of a watch, only once a minute.
     ("grpc.http2.max_pings_without_data", 0),
 )
 CHANNEL_OPTIONS: Options = (
@@ -77,17 +78,17 @@ CHANNEL_OPTIONS: Options = (
     ("grpc.min_reconnect_backoff_ms", CONNECT_MAX_MS),
     ("grpc.max_reconnect_backoff_ms", RECONNECT_MAX_MS),
     ("grpc.dns_min_time_between_resolutions_ms", RESOLVE_MS),
-    # Nodes are reached directly, whatever http_proxy says.
+    # Nodes are always reached directly, regardless of the http_proxy environment variable.
     ("grpc.enable_http_proxy", 0),
 )
-# For a channel that shares its connection with no other: by itself gRPC has one for all channels of
-# a process with the same address and options.
+# These options give a channel its own connection. By default, gRPC shares one connection among all
+# channels of a process that have the same address and options.
 OWN_CONNECTION: Options = (("grpc.use_local_subchannel_pool", 1),)
 SERVER_OPTIONS: Options = (
     *_MESSAGE_SIZES,
     *_WINDOWS,
     *_KEEPALIVE,
-    # Without this a client that pings more often than every five minutes gets GOAWAY.
+    # Without this option, a client that pings more often than every five minutes receives GOAWAY.
     ("grpc.http2.min_ping_interval_without_data_ms", KEEPALIVE_MS // 2),
     ("grpc.http2.max_ping_strikes", PING_STRIKES_MAX),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -95,41 +96,45 @@ SERVER_OPTIONS: Options = (
     ("grpc.server_handshake_timeout_ms", HANDSHAKE_MAX_MS),
     ("grpc.max_connection_age_ms", CONNECTION_AGE_MS),
     ("grpc.max_connection_age_grace_ms", CONNECTION_AGE_GRACE_MS),
-    # Two processes on one port would share its calls without a word.
+    # With SO_REUSEPORT, two processes on the same port would silently share its calls.
     ("grpc.so_reuseport", 0),
 )
 
 
 class InsecureAddressError(ValueError):
-    """Plain text is for the own machine only."""
+    """A plaintext connection was requested for an address that is not a loopback address."""
 
 
 class CannotListenError(OSError):
-    """A server's port is taken, or its address is none of this machine."""
+    """A server cannot listen, because the port is in use or the address is not local."""
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """The TLS identity `name` in a folder of certificates."""
+    """A TLS identity: the certificate and key called `name` in a certificate directory."""
 
     folder: Path | str
     name: str
 
     def channel(self) -> grpc.ChannelCredentials:
-        """Trust ca.pem only (it may hold two authorities), and show our certificate."""
+        """Return client credentials that present this certificate and trust only ca.pem.
+
+        During a rotation, ca.pem may hold two certificate authorities.
+        """
         authority, certificate, key = self._read()
         return grpc.ssl_channel_credentials(authority, key, certificate)
 
     def server(self) -> grpc.ServerCredentials:
-        """Mutual TLS: only callers with a certificate that ca.pem signed get in.
+        """Return mutual TLS server credentials that require a client certificate signed by ca.pem.
 
-        Files that change count from the next connection on; while they cannot be read, or change
-        at this moment, those before them do.
+        Changed certificate files take effect with the next connection. While the files are
+        unreadable or are being changed, the previous certificates stay in use.
         """
         stamp = self.stamp()
         first = self._configuration()
 
-        def newer() -> grpc.ServerCertificateConfiguration | None:  # on a thread of gRPC
+        # gRPC calls this on its own thread.
+        def newer() -> grpc.ServerCertificateConfiguration | None:
             nonlocal stamp
             found = self.stamp()
             if not found or found == stamp:
@@ -150,7 +155,9 @@ class Credentials:
         )
 
     def stamp(self) -> tuple[tuple[int, int], ...]:
-        """Differs when the files do; empty while one of them is not there."""
+        """Return a value that changes when a certificate file changes, or () if a file is
+        missing.
+        """
         try:
             found = [path.stat() for path in self.paths()]
         except OSError:
@@ -166,17 +173,24 @@ class Credentials:
         return authority.read_bytes(), certificate.read_bytes(), key.read_bytes()
 
     def paths(self) -> tuple[Path, Path, Path]:
-        """Of the authority, the certificate and its key."""
+        """Return the paths of the CA certificate, this identity's certificate and its private
+        key.
+        """
         folder = Path(self.folder)
         return folder / "ca.pem", folder / f"{self.name}.pem", folder / f"{self.name}.key"
 
 
 @dataclass(frozen=True, slots=True)
 class Insecure:
-    """Plain text, as `--insecure` asks: loopback addresses only."""
+    """Plaintext credentials, as selected by `--insecure`.
+
+    They are limited to loopback addresses.
+    """
 
     def stamp(self) -> tuple[()]:
-        """There is nothing that could change."""
+        """Return a constant file version, because plaintext connections use no certificate
+        files.
+        """
         return ()
 
 
@@ -186,7 +200,10 @@ AnyCredentials = Credentials | Insecure
 def open_channel(
     address: str, credentials: AnyCredentials, options: Options = ()
 ) -> grpc.aio.Channel:
-    """A grpc.aio channel; raises InsecureAddressError for plain text to another machine."""
+    """Open an asyncio gRPC channel with mailraft's standard options.
+
+    Raises InsecureAddressError for a plaintext connection to a non-loopback address.
+    """
     channel: grpc.aio.Channel = _open(grpc.aio, address, credentials, options)
     return channel
 
@@ -194,7 +211,7 @@ def open_channel(
 def open_sync_channel(
     address: str, credentials: AnyCredentials, options: Options = ()
 ) -> grpc.Channel:
-    """As open_channel, for threads and gevent."""
+    """Open a blocking gRPC channel, for threads and gevent, with mailraft's standard options."""
     channel: grpc.Channel = _open(grpc, address, credentials, options)
     return channel
 
@@ -208,7 +225,7 @@ def _open(library: Any, address: str, credentials: AnyCredentials, options: Opti
 
 
 def server_options(connections_max: int, more: Options = ()) -> list[tuple[str, int | str]]:
-    """SERVER_OPTIONS, and others over them."""
+    """Return SERVER_OPTIONS with a connection limit and the given overrides applied."""
     accepted = ("grpc.max_allowed_incoming_connections", connections_max)
     return _merge(SERVER_OPTIONS, [accepted, *more])
 
@@ -216,9 +233,12 @@ def server_options(connections_max: int, more: Options = ()) -> list[tuple[str, 
 def add_port(
     server: grpc.aio.Server | grpc.Server, address: str, credentials: AnyCredentials
 ) -> int:
-    """Listen at host:port (port 0: any) and return the port. Make servers with SERVER_OPTIONS.
+    """Make a server listen on host:port, and return the port.
 
-    Raises InsecureAddressError for plain text that others could reach, and CannotListenError.
+    Port 0 selects a free port.
+
+    The server should have been created with SERVER_OPTIONS. Raises InsecureAddressError for
+    plaintext on a non-loopback address, and CannotListenError if the address cannot be bound.
     """
     shown = None
     if isinstance(credentials, Insecure):
@@ -229,10 +249,10 @@ def add_port(
         port = (
             server.add_secure_port(address, shown) if shown else server.add_insecure_port(address)
         )
-    except RuntimeError as error:  # as grpc reports it
-        raise CannotListenError(f"cannot listen at {address}") from error
+    except RuntimeError as error:  # gRPC raises RuntimeError if it cannot bind the address.
+        raise CannotListenError(f"cannot listen on {address}") from error
     if not port:
-        raise CannotListenError(f"cannot listen at {address}")
+        raise CannotListenError(f"cannot listen on {address}")
     return port
 
 
@@ -243,7 +263,7 @@ _SECURE_CHANNEL_OPTIONS: Options = (
 
 
 def _merge(base: Options, more: Options) -> list[tuple[str, int | str]]:
-    """Options by name; the later one counts."""
+    """Merge two lists of gRPC options. For the same name, the later value takes precedence."""
     return list(dict([*base, *more]).items())
 
 

@@ -1,4 +1,4 @@
-"""Deadlines of forwarded calls: each server answers a moment before its caller gives up."""
+"""Deadline propagation, which makes a server respond shortly before its caller times out."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ MARGIN_S, MARGIN_SHARE = 0.1, 0.05
 
 
 def passed_on(remaining_s: float | None) -> float:
-    """How long a server may take for a call whose caller waits so long (None: did not say).
+    """Return how long a server may spend on a call whose caller will wait `remaining_s` seconds.
 
-    Its own answer says more than DEADLINE_EXCEEDED: COMMIT_UNKNOWN, who leads, what was full. What
-    it asks of another server for the call ends at the same moment.
+    None means that the caller set no deadline. The result leaves a margin, so that the caller
+    receives a specific error, such as COMMIT_UNKNOWN or NOT_LEADER, instead of DEADLINE_EXCEEDED.
+    Calls that the server forwards to other servers use the same deadline.
     """
     if remaining_s is None:
         remaining_s = limits.DEADLINE_DEFAULT_MS / 1000

@@ -1,12 +1,16 @@
-"""The errors of the API: one class a reason of error.proto, below one class a gRPC code.
+"""The exceptions of the API: one class per gRPC status code, with one subclass per reason.
 
+The reasons are defined in error.proto. Callers can catch errors at three levels:
     except errors.OverQuotaError      one reason
-    except errors.NotFoundError       all reasons of a code, and ones that only a newer server knows
-    except errors.MailraftError       everything
+    except errors.NotFoundError       all reasons of a code, including those of newer servers
+    except errors.MailraftError       every error
 
-`retryable`: the same request, with the same request_id, may succeed after `retry_after_ms`.
-The class of a reason is its name in camel case and "Error"; but INTERNAL_ERROR is InternalError and
-NOT_IMPLEMENTED is UnimplementedError, which no builtin has as its name.
+If `retryable` is true, the same request with the same request_id may succeed after
+`retry_after_ms`.
+
+The class of a reason has the reason's name in camel case, followed by "Error". The exceptions are
+INTERNAL_ERROR, which is InternalError, and NOT_IMPLEMENTED, which is UnimplementedError so that it
+does not shadow the builtin. The first line of a class's docstring is its default message.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ from mailraft.v1 import error_pb2
 DOMAIN = "mailraft"
 STATUS_DETAILS_KEY = "grpc-status-details-bin"
 PUSHBACK_KEY = "grpc-retry-pushback-ms"
-# Trailers share 8 KiB with everything else that a call says at its end.
+# These limits keep an error within the 8 KiB that gRPC allows for all trailers of a call.
 MESSAGE_MAX_CHARS = 1_000
 FIELDS_MAX = 20
 METADATA_MAX = 20
@@ -37,11 +41,17 @@ _by_code: dict[grpc.StatusCode, type[MailraftError]] = {}
 
 
 class MailraftError(Exception):
-    """How mailraft says no: one subclass a reason, below one a gRPC code.
+    """The request failed.
 
-    message: for a human. detail: the message of error.proto that belongs to the reason.
-    fields: BAD_FIELD's violations, path to what is wrong. metadata: of the ErrorInfo.
-    retry_after_ms: when retrying makes sense; None where it never does.
+    This is the base class of all API errors. It has a subclass for each gRPC status code, and those
+    have a subclass for each error reason.
+
+    Attributes:
+        message: A human-readable description.
+        detail: The detail message from error.proto that belongs to the reason, if any.
+        fields: For BAD_FIELD, a description of the problem for each invalid field path.
+        metadata: The metadata of the google.rpc.ErrorInfo.
+        retry_after_ms: The delay before a retry, or None if the error is not retryable.
     """
 
     reason: error_pb2.ErrorReason.ValueType = error_pb2.ERROR_REASON_UNSPECIFIED
@@ -54,7 +64,7 @@ class MailraftError(Exception):
         super().__init_subclass__(**options)
         if "reason" in cls.__dict__:
             taken = _by_reason.setdefault(cls.reason, cls)
-            assert taken is cls, f"{cls.__name__} and {taken.__name__} have one reason"
+            assert taken is cls, f"{cls.__name__} and {taken.__name__} have the same reason"
         elif "code" in cls.__dict__:
             _by_code[cls.code] = cls
 
@@ -72,7 +82,8 @@ class MailraftError(Exception):
         self.detail = detail
         self.fields = dict(fields or {})
         self.metadata = dict(metadata or {})
-        self.received: status_pb2.Status | None = None  # from another process
+        # This is set for an error from another process.
+        self.received: status_pb2.Status | None = None
         self.retry_after_ms: int | None = None
         if self.retryable:
             default = self.retry_after_default_ms
@@ -80,11 +91,11 @@ class MailraftError(Exception):
 
     @property
     def name(self) -> str:
-        """The reason as ErrorInfo spells it, for example OVER_QUOTA."""
+        """The name of the error reason as it appears in ErrorInfo, such as OVER_QUOTA."""
         return error_pb2.ErrorReason.Name(self.reason).removeprefix(_PREFIX)
 
     def to_status(self) -> status_pb2.Status:
-        """The google.rpc.Status of this error with its details; what was received, as it came."""
+        """Convert this error to a google.rpc.Status. A received status is returned unchanged."""
         if self.received is not None:
             return self.received
         status = status_pb2.Status(
@@ -108,20 +119,20 @@ class MailraftError(Exception):
         return status
 
     def trailing_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
-        """The trailers of a call that ends with this error."""
+        """Return the gRPC trailers for a call that fails with this error."""
         details = (STATUS_DETAILS_KEY, self.to_status().SerializeToString())
         if self.retry_after_ms is None:
             return (details,)
         return (details, (PUSHBACK_KEY, str(self.retry_after_ms)))
 
 
-# ---- to and from statuses ------------------------------------------------------------------------
+# ---- Conversion to and from gRPC statuses --------------------------------------------------------
 
 
 async def abort(context: grpc.aio.ServicerContext[Any, Any], error: MailraftError) -> NoReturn:
-    """End a grpc.aio call with this error."""
-    # Frames that it came through hold the request, and it: a cycle, which lasts until garbage is
-    # collected.
+    """Abort a grpc.aio call with the status, message and trailers of an API error."""
+    # The traceback refers to frames that hold both the request and this error. That cycle would
+    # keep the request in memory until the next garbage collection.
     error.__traceback__ = error.__context__ = None
     message = error.message[:MESSAGE_MAX_CHARS]
     await context.abort(error.code, message, error.trailing_metadata())
@@ -135,10 +146,10 @@ def by_reason(
     code: int = 0,
     retry_after_ms: int | None = None,
 ) -> MailraftError:
-    """The error of a reply that carries a reason: RecipientResult, WatchEnd, the log's Refusal.
+    """Create the exception for an ErrorReason number from a RecipientResult, WatchEnd or Refusal.
 
-    What metadata names as the reason's detail does goes into the detail. For a reason that this
-    version does not know, `code` (a google.rpc.Code) picks the class.
+    Metadata entries that are named like fields of the reason's detail message are copied into the
+    detail. If this release does not know the reason, `code` (a google.rpc.Code) selects the class.
     """
     kind = _by_reason.get(number)
     if kind is None:
@@ -153,7 +164,7 @@ def by_reason(
 
 
 def from_status(status: status_pb2.Status) -> MailraftError:
-    """The error in a Status; without a known reason the class of its code."""
+    """Convert a google.rpc.Status to an exception. An unknown reason gets the class of its code."""
     info, fields, retry_after_ms = _standard_details(status.details)
     kind = None
     if info is not None and info.domain == DOMAIN:
@@ -174,9 +185,10 @@ def from_status(status: status_pb2.Status) -> MailraftError:
 
 
 def from_rpc_error(error: grpc.RpcError) -> MailraftError:
-    """The error of a failed call of grpc or grpc.aio.
+    """Convert the error of a failed grpc or grpc.aio call to an API exception.
 
-    What gRPC itself says (connection lost, deadline passed) has its code's class and no reason.
+    An error from gRPC itself, such as a lost connection or an expired deadline, gets the class of
+    its status code and has no reason.
     """
     call: Any = error
     for key, value in call.trailing_metadata() or ():
@@ -247,32 +259,35 @@ def _detail_from(kind: type[MailraftError], values: Mapping[str, object]) -> Mes
     return detail if filled else None
 
 
-# ---- by code and reason --------------------------------------------------------------------------
+# ---- Exception classes by code and reason --------------------------------------------------------
 
 
 class UnavailableError(MailraftError):
-    """Nothing was done, save under COMMIT_UNKNOWN; the same request may succeed later."""
+    """The service is temporarily unavailable; retry later.
+
+    The request changed nothing, unless the reason is COMMIT_UNKNOWN.
+    """
 
     code = grpc.StatusCode.UNAVAILABLE
     retryable = True
 
 
 class NoLeaderError(UnavailableError):
-    """The shard has no leader at present: an election runs."""
+    """The shard has no leader because an election is in progress; retry later."""
 
     reason = error_pb2.ERROR_REASON_NO_LEADER
     retry_after_default_ms = 100
 
 
 class NotLeaderError(UnavailableError):
-    """This replica does not lead the shard."""
+    """This replica is not the leader of the shard."""
 
     reason = error_pb2.ERROR_REASON_NOT_LEADER
     detail_type = error_pb2.NotLeader
 
 
 class QuorumUnavailableError(UnavailableError):
-    """Fewer replicas are in contact than the level needs; nothing was written."""
+    """Too few replicas are reachable for the requested level; nothing was written."""
 
     reason = error_pb2.ERROR_REASON_QUORUM_UNAVAILABLE
     retry_after_default_ms = 250
@@ -280,7 +295,7 @@ class QuorumUnavailableError(UnavailableError):
 
 
 class ReplicaLaggingError(UnavailableError):
-    """No asked replica is fresh enough."""
+    """No queried replica is up to date enough for this read."""
 
     reason = error_pb2.ERROR_REASON_REPLICA_LAGGING
     retry_after_default_ms = 50
@@ -288,20 +303,20 @@ class ReplicaLaggingError(UnavailableError):
 
 
 class StaleRouteError(UnavailableError):
-    """Routed by an old cluster map."""
+    """The request was routed with an outdated cluster map."""
 
     reason = error_pb2.ERROR_REASON_STALE_ROUTE
     detail_type = error_pb2.StaleRoute
 
 
 class ShuttingDownError(UnavailableError):
-    """The process is stopping."""
+    """The server is shutting down."""
 
     reason = error_pb2.ERROR_REASON_SHUTTING_DOWN
 
 
 class CommitUnknownError(UnavailableError):
-    """The write was proposed and its fate is not known."""
+    """The outcome of the write is unknown; retry with the same request_id."""
 
     reason = error_pb2.ERROR_REASON_COMMIT_UNKNOWN
     retry_after_default_ms = 100
@@ -309,13 +324,13 @@ class CommitUnknownError(UnavailableError):
 
 
 class AbortedError(MailraftError):
-    """What the request builds on has changed: read again, decide again."""
+    """A precondition of the request no longer holds; read the current state before retrying."""
 
     code = grpc.StatusCode.ABORTED
 
 
 class StateMismatchError(AbortedError):
-    """The account is not at if_in_state."""
+    """The account's state does not match if_in_state."""
 
     reason = error_pb2.ERROR_REASON_STATE_MISMATCH
     detail_type = error_pb2.StateMismatch
@@ -329,46 +344,46 @@ class EtagMismatchError(AbortedError):
 
 
 class UidValidityMismatchError(AbortedError):
-    """The mailbox has another UIDVALIDITY."""
+    """The UIDVALIDITY of the mailbox has changed."""
 
     reason = error_pb2.ERROR_REASON_UID_VALIDITY_MISMATCH
     detail_type = error_pb2.UidValidityMismatch
 
 
 class UploadOffsetMismatchError(AbortedError):
-    """The upload must go on at another offset."""
+    """The upload must resume at a different offset."""
 
     reason = error_pb2.ERROR_REASON_UPLOAD_OFFSET_MISMATCH
     detail_type = error_pb2.UploadOffsetMismatch
 
 
 class EpochMismatchError(AbortedError):
-    """The cluster map is not at if_epoch."""
+    """The epoch of the cluster map does not match if_epoch."""
 
     reason = error_pb2.ERROR_REASON_EPOCH_MISMATCH
     detail_type = error_pb2.StaleRoute
 
 
 class OutOfRangeError(MailraftError):
-    """What is asked for is no longer held."""
+    """The requested data is no longer available."""
 
     code = grpc.StatusCode.OUT_OF_RANGE
 
 
 class StateTooOldError(OutOfRangeError):
-    """Changes since this state are no longer held: synchronise from nothing."""
+    """The changes since this state are no longer available; perform a full synchronization."""
 
     reason = error_pb2.ERROR_REASON_STATE_TOO_OLD
 
 
 class ResourceExhaustedError(MailraftError):
-    """A limit is reached; nothing was done."""
+    """A resource limit was reached; nothing was changed."""
 
     code = grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 class OverloadedError(ResourceExhaustedError):
-    """A bounded queue is full."""
+    """The server is overloaded; retry later."""
 
     reason = error_pb2.ERROR_REASON_OVERLOADED
     retryable = True
@@ -376,14 +391,14 @@ class OverloadedError(ResourceExhaustedError):
 
 
 class OverQuotaError(ResourceExhaustedError):
-    """The account's quota would be passed."""
+    """The account's quota would be exceeded."""
 
     reason = error_pb2.ERROR_REASON_OVER_QUOTA
     detail_type = error_pb2.OverQuota
 
 
 class RateLimitedError(ResourceExhaustedError):
-    """This caller or account sends too much."""
+    """The rate limit of this caller or account was exceeded; retry later."""
 
     reason = error_pb2.ERROR_REASON_RATE_LIMITED
     retryable = True
@@ -391,7 +406,7 @@ class RateLimitedError(ResourceExhaustedError):
 
 
 class DiskFullError(ResourceExhaustedError):
-    """Nodes of the shard lack disk space for writes."""
+    """The nodes of the shard have too little disk space to accept writes."""
 
     reason = error_pb2.ERROR_REASON_DISK_FULL
     retryable = True
@@ -399,20 +414,20 @@ class DiskFullError(ResourceExhaustedError):
 
 
 class LimitReachedError(ResourceExhaustedError):
-    """A bounded number is reached."""
+    """A fixed limit, such as the number of mailboxes per account, was reached."""
 
     reason = error_pb2.ERROR_REASON_LIMIT_REACHED
 
 
 class ReplyFullError(ResourceExhaustedError):
-    """The batch's reply has no room left; this read was not run."""
+    """This read was skipped because the batch response is full; retry it in another batch."""
 
     reason = error_pb2.ERROR_REASON_REPLY_FULL
     retryable = True
 
 
 class FailedPreconditionError(MailraftError):
-    """Something must be changed before this can be done."""
+    """The operation is not allowed in the current state of the system."""
 
     code = grpc.StatusCode.FAILED_PRECONDITION
 
@@ -430,19 +445,19 @@ class MailboxHasChildrenError(FailedPreconditionError):
 
 
 class LevelNotAllowedError(FailedPreconditionError):
-    """The asked level is forbidden here, or the shard can never meet it."""
+    """The requested consistency or acknowledgement level is not allowed or cannot be met."""
 
     reason = error_pb2.ERROR_REASON_LEVEL_NOT_ALLOWED
 
 
 class RequestIdTooOldError(FailedPreconditionError):
-    """The request_id was made before the window; nothing was done now."""
+    """The request_id is older than the deduplication window; this call changed nothing."""
 
     reason = error_pb2.ERROR_REASON_REQUEST_ID_TOO_OLD
 
 
 class NodeReachableError(FailedPreconditionError):
-    """The node still answers: drain or decommission it instead."""
+    """The node is still reachable; drain or decommission it instead of removing it."""
 
     reason = error_pb2.ERROR_REASON_NODE_REACHABLE
 
@@ -466,239 +481,242 @@ class NotEnoughNodesError(FailedPreconditionError):
 
 
 class JobConflictError(FailedPreconditionError):
-    """A job that contradicts this one is running."""
+    """A conflicting job is running."""
 
     reason = error_pb2.ERROR_REASON_JOB_CONFLICT
 
 
 class JobFinishedError(FailedPreconditionError):
-    """The job has finished already."""
+    """The job has already finished."""
 
     reason = error_pb2.ERROR_REASON_JOB_FINISHED
 
 
 class FeatureNotEnabledError(FailedPreconditionError):
-    """Not all nodes understand this yet: finish the upgrade."""
+    """The cluster's feature level is too low; upgrade all nodes and finalize the upgrade."""
 
     reason = error_pb2.ERROR_REASON_FEATURE_NOT_ENABLED
 
 
 class InvalidArgumentError(MailraftError):
-    """The request can never be done as it is."""
+    """The request is invalid and must not be retried unchanged."""
 
     code = grpc.StatusCode.INVALID_ARGUMENT
 
 
 class BadFieldError(InvalidArgumentError):
-    """A field is malformed, missing, out of range or contradicts another."""
+    """A request field is malformed, missing, out of range or in conflict with another field."""
 
     reason = error_pb2.ERROR_REASON_BAD_FIELD
 
 
 class RequestIdReusedError(InvalidArgumentError):
-    """The request_id was used in this account with other content."""
+    """The request_id was already used in this account for a different request."""
 
     reason = error_pb2.ERROR_REASON_REQUEST_ID_REUSED
 
 
 class MessageTooLargeError(InvalidArgumentError):
-    """Above the message or request limit."""
+    """The message or request exceeds the size limit."""
 
     reason = error_pb2.ERROR_REASON_MESSAGE_TOO_LARGE
     detail_type = error_pb2.MessageTooLarge
 
 
 class BadPageTokenError(InvalidArgumentError):
-    """The page_token is not of this server, or of another request."""
+    """The page_token is invalid or belongs to a different request."""
 
     reason = error_pb2.ERROR_REASON_BAD_PAGE_TOKEN
 
 
 class FilterUnsupportedError(InvalidArgumentError):
-    """The filter or sort cannot be answered here."""
+    """The server does not support this filter or sort order."""
 
     reason = error_pb2.ERROR_REASON_FILTER_UNSUPPORTED
 
 
 class ContentMismatchError(InvalidArgumentError):
-    """The bytes are not what the caller declared; nothing was stored."""
+    """The content does not match its declared size or hash; nothing was stored."""
 
     reason = error_pb2.ERROR_REASON_CONTENT_MISMATCH
 
 
 class NotFoundError(MailraftError):
-    """There is no such resource."""
+    """The requested resource does not exist."""
 
     code = grpc.StatusCode.NOT_FOUND
 
 
 class AccountNotFoundError(NotFoundError):
-    """There is no such account."""
+    """The account does not exist."""
 
     reason = error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND
 
 
 class PasswordNotFoundError(NotFoundError):
-    """The account has no password of that name."""
+    """The account has no password with that name."""
 
     reason = error_pb2.ERROR_REASON_PASSWORD_NOT_FOUND
 
 
 class AliasNotFoundError(NotFoundError):
-    """There is no such alias."""
+    """The alias does not exist."""
 
     reason = error_pb2.ERROR_REASON_ALIAS_NOT_FOUND
 
 
 class MailboxNotFoundError(NotFoundError):
-    """There is no such mailbox."""
+    """The mailbox does not exist."""
 
     reason = error_pb2.ERROR_REASON_MAILBOX_NOT_FOUND
 
 
 class MessageNotFoundError(NotFoundError):
-    """There is no such message."""
+    """The message does not exist."""
 
     reason = error_pb2.ERROR_REASON_MESSAGE_NOT_FOUND
 
 
 class BlobNotFoundError(NotFoundError):
-    """There is no such blob for this account."""
+    """The blob does not exist in this account."""
 
     reason = error_pb2.ERROR_REASON_BLOB_NOT_FOUND
 
 
 class ShardNotFoundError(NotFoundError):
-    """There is no such shard."""
+    """The shard does not exist."""
 
     reason = error_pb2.ERROR_REASON_SHARD_NOT_FOUND
 
 
 class ReplicaNotFoundError(NotFoundError):
-    """The node does not hold this replica."""
+    """The node does not hold the requested replica."""
 
     reason = error_pb2.ERROR_REASON_REPLICA_NOT_FOUND
 
 
 class NodeNotFoundError(NotFoundError):
-    """There is no such node."""
+    """The node does not exist."""
 
     reason = error_pb2.ERROR_REASON_NODE_NOT_FOUND
 
 
 class JobNotFoundError(NotFoundError):
-    """There is no such job."""
+    """The job does not exist."""
 
     reason = error_pb2.ERROR_REASON_JOB_NOT_FOUND
 
 
 class AlreadyExistsError(MailraftError):
-    """The resource is there already."""
+    """The resource already exists."""
 
     code = grpc.StatusCode.ALREADY_EXISTS
 
 
 class AccountExistsError(AlreadyExistsError):
-    """The account exists."""
+    """The account already exists."""
 
     reason = error_pb2.ERROR_REASON_ACCOUNT_EXISTS
 
 
 class MailboxExistsError(AlreadyExistsError):
-    """A sibling of that name exists."""
+    """A mailbox with that name already exists under the same parent."""
 
     reason = error_pb2.ERROR_REASON_MAILBOX_EXISTS
 
 
 class MailboxRoleExistsError(AlreadyExistsError):
-    """Another mailbox of the account has that role."""
+    """Another mailbox of the account already has that role."""
 
     reason = error_pb2.ERROR_REASON_MAILBOX_ROLE_EXISTS
 
 
 class NodeExistsError(AlreadyExistsError):
-    """A node of that name or address exists."""
+    """A node with that name or address already exists."""
 
     reason = error_pb2.ERROR_REASON_NODE_EXISTS
 
 
 class PermissionDeniedError(MailraftError):
-    """The caller is known and may not do this."""
+    """The caller is authenticated, but is not permitted to perform this operation."""
 
     code = grpc.StatusCode.PERMISSION_DENIED
 
 
 class MethodNotAllowedError(PermissionDeniedError):
-    """This identity may not call this method."""
+    """The caller's role may not call this method."""
 
     reason = error_pb2.ERROR_REASON_METHOD_NOT_ALLOWED
 
 
 class AccountNotAllowedError(PermissionDeniedError):
-    """This identity may not act for this account."""
+    """The caller's certificate does not allow access to this account."""
 
     reason = error_pb2.ERROR_REASON_ACCOUNT_NOT_ALLOWED
 
 
 class UnauthenticatedError(MailraftError):
-    """The caller is not known."""
+    """The caller could not be authenticated."""
 
     code = grpc.StatusCode.UNAUTHENTICATED
 
 
 class CredentialsMissingError(UnauthenticatedError):
-    """No client certificate or token was sent where one is required."""
+    """A client certificate or token is required, but none was sent."""
 
     reason = error_pb2.ERROR_REASON_CREDENTIALS_MISSING
 
 
 class CredentialsInvalidError(UnauthenticatedError):
-    """The credentials are expired, not yet valid, or of no trusted authority."""
+    """The credentials are expired, not yet valid, or not signed by a trusted authority."""
 
     reason = error_pb2.ERROR_REASON_CREDENTIALS_INVALID
 
 
 class LoginFailedError(UnauthenticatedError):
-    """There is no such account, or this is none of its passwords."""
+    """The account does not exist, or the password is wrong."""
 
     reason = error_pb2.ERROR_REASON_LOGIN_FAILED
 
 
 class DataLossError(MailraftError):
-    """Stored data is damaged: the operator has to know."""
+    """Stored data is corrupt; notify the operator."""
 
     code = grpc.StatusCode.DATA_LOSS
 
 
 class BlobCorruptError(DataLossError):
-    """The bytes are damaged on every replica that could be asked."""
+    """The blob is corrupt on every replica that could be reached."""
 
     reason = error_pb2.ERROR_REASON_BLOB_CORRUPT
     detail_type = error_pb2.BlobCorrupt
 
 
 class TimedOutError(MailraftError):
-    """The deadline passed. Without a reason, as gRPC says it, what was done is not known."""
+    """The deadline expired.
+
+    If the error has no reason, it came from gRPC itself, and the outcome of the request is unknown.
+    """
 
     code = grpc.StatusCode.DEADLINE_EXCEEDED
     retryable = True
 
 
 class DeadlineExceededError(TimedOutError):
-    """The deadline passed before anything was proposed; nothing was done."""
+    """The deadline expired before the request was executed; nothing was changed."""
 
     reason = error_pb2.ERROR_REASON_DEADLINE_EXCEEDED
 
 
 class UnimplementedError(MailraftError):
-    """This server does not have the call or the option yet."""
+    """This server does not support the call or the option."""
 
     reason = error_pb2.ERROR_REASON_NOT_IMPLEMENTED
     code = grpc.StatusCode.UNIMPLEMENTED
 
 
 class InternalError(MailraftError):
-    """A bug of mailraft; metadata has the incident's number."""
+    """The server encountered an internal error; the metadata has the incident ID for its log."""
 
     reason = error_pb2.ERROR_REASON_INTERNAL_ERROR
     code = grpc.StatusCode.INTERNAL

@@ -1,8 +1,9 @@
-"""Feature levels: what every node of a cluster understands (docs/upgrade.md, docs/decisions/0018).
+"""Feature levels, which record the features that every node of a cluster supports.
 
-A level counts what versions add to log commands, records and the map. It is enabled once all nodes
-have a version that knows it; until then no node proposes what came with it, and the version before
-can be gone back to.
+Each level stands for additions that a release makes to log commands, stored records and the cluster
+map. A level is enabled after all nodes run a release that supports it. Until then, no node proposes
+a command that needs the level, so a downgrade to the previous release remains possible. See
+docs/upgrade.md and docs/decisions/0018.
 """
 
 from __future__ import annotations
@@ -16,21 +17,21 @@ from google.protobuf.message import Message
 
 from mailraft.wire import errors
 
-LEVEL = 4  # that this version understands
-FIRST = 1  # where nothing says otherwise
+LEVEL = 4  # This is the highest level that this release supports.
+FIRST = 1  # This level applies where none is recorded.
 # Nodes know the cluster's undelete window, and commands carry it.
 UNDELETE_WINDOW = 2
-# Bodies are stored with the mail dictionary (mailraft.wire.bodies).
+# Bodies are compressed with the mail dictionary (mailraft.wire.bodies).
 MAIL_DICTIONARY = 2
-# Passwords and aliases.
+# Accounts can have passwords, and the cluster can store aliases.
 LOGINS = 3
-# A page of a search over all mailboxes ends behind a message, not behind its UID in a mailbox.
+# In a search over all mailboxes, a page token names a message instead of a UID in a mailbox.
 SEARCH_PLACES = 3
-# What is derived from stored mail is made anew where the rules have changed.
+# Stored messages are parsed again when the parser has changed.
 DERIVE_AGAIN = 3
-# A mailbox takes over the UIDs of one on another server.
+# A migrated mailbox can keep the UIDs that it had on another server.
 KEPT_UIDS = 3
-# Commands say how large a step of upkeep is.
+# Commands carry the size of a maintenance step.
 SMALL_STEPS = 3
 # Duplicates of messages share an EMAILID, may exceed the quota, and can result from a move.
 IMAP_COPIES = 4
@@ -38,25 +39,25 @@ IMAP_COPIES = 4
 INCARNATIONS = 4
 # A message can have the internal time 0.
 ZERO_TIME = 4
-# A mailbox that takes over from another server continues above that server's MODSEQ.
+# A migrated mailbox continues above the MODSEQ that it had on another server.
 MODSEQ_FLOOR = 4
-# Password hashes in further schemes, and rehashing of weak ones at login.
+# More password hash schemes are supported, and weak hashes are replaced at login.
 PASSWORD_SCHEMES = 4
-# The version that each came with.
+# This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"})
 
-# Sent with the answer to a Hello.
+# A node sends its feature level under this key in the response to a Hello.
 _METADATA_KEY = "mailraft-feature-level"
 METADATA = ((_METADATA_KEY, str(LEVEL)),)
 
-# What came after level 1, and with which one: fields, and values of enums as TYPE.VALUE. No command
-# that holds one is proposed below its level, and no record gets one. `make lint` fails for what is
-# new and neither here nor below.
+# This table gives the level of each field and enum value (as TYPE.VALUE) that was added after level
+# 1. Below that level, no command that uses it is proposed and no record stores it. `make lint`
+# fails for an addition that is in neither GATED nor UNGATED.
 GATED: Mapping[str, int] = MappingProxyType(
     {
         "mailraft.internal.v1.MetaHeadRecord.feature_level": 2,
         "mailraft.v1.ClusterMap.feature_level": 2,
-        # The field is older, and had no effect.
+        # This field existed earlier, but had no effect.
         "mailraft.v1.Settings.undelete_window_ms": UNDELETE_WINDOW,
         "mailraft.v1.LevelPolicy.undelete_window_ms": UNDELETE_WINDOW,
         "mailraft.internal.v1.Command.undelete_window_ms": UNDELETE_WINDOW,
@@ -81,80 +82,82 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.SetPassword.if_hash": PASSWORD_SCHEMES,
     }
 )
-# What is new and needs no level: why.
+# This table lists the additions that need no feature level, each with the reason.
 UNGATED: Mapping[str, str] = MappingProxyType(
     {
-        "mailraft.internal.v1.Hello.feature_level": "who does not know it takes no notice",
-        "mailraft.internal.v1.Heartbeat.agreed_ms": "who does not know it goes by its own clock",
+        "mailraft.internal.v1.Hello.feature_level": "older nodes ignore it",
+        "mailraft.internal.v1.Heartbeat.agreed_ms": "older nodes use their own clock",
         "mailraft.internal.v1.MetaCommand.enable_level": (
-            "FinalizeUpgrade proposes it once all nodes have reported that they know it"
+            "FinalizeUpgrade proposes it only after all nodes have reported that they support it"
         ),
         "mailraft.internal.v1.MetaCommand.record_forced": (
-            "only a forced replica proposes it, alone; an older one that joins it stops there"
+            "only a forced replica proposes it, as the sole voter; an older replica stops there"
         ),
         "mailraft.internal.v1.GroupRecord.lost": (
-            "of one node alone; a version that does not know it asks the peers all the same"
+            "it is local to one node, and older releases query the peers anyway"
         ),
-        "mailraft.internal.v1.PasswordRecord": "SetPassword alone writes it, which needs a level",
-        "mailraft.internal.v1.AliasRecord": "SetAlias alone writes it, which needs a level",
+        "mailraft.internal.v1.PasswordRecord": "only SetPassword writes it, which is gated",
+        "mailraft.internal.v1.AliasRecord": "only SetAlias writes it, which is gated",
         "mailraft.internal.v1.BackupService.ReadContents": (
-            "a restore without it reads the bodies instead"
+            "without it, a restore reads the bodies instead"
         ),
         "mailraft.internal.v1.ReadShardBegin.configuration_version": (
-            "a backup without it goes by the map"
+            "without it, a backup uses the cluster map"
         ),
         "mailraft.internal.v1.ReadLogResponse.configuration_version": (
-            "a stream without it goes by the map"
+            "without it, log archiving uses the cluster map"
         ),
-        "mailraft.internal.v1.ShardLog.configuration_version": "lies in stores of backups alone",
-        "mailraft.internal.v1.ShardLog.time_ms": "lies in stores of backups alone",
-        "mailraft.internal.v1.AuditService.Scrub": "operators' tools work without it",
-        "mailraft.internal.v1.InspectService.Hot": "operators' tools work without it",
-        "mailraft.internal.v1.InspectService.HotNamed": "operators' tools work without it",
-        "mailraft.internal.v1.InspectService.Measure": "operators' tools work without it",
-        "mailraft.internal.v1.InspectService.Ping": "operators' tools work without it",
-        "mailraft.internal.v1.RecoveryService.Survey": "operators' tools work without it",
-        "mailraft.internal.v1.RecoveryService.Force": "operators' tools work without it",
-        "mailraft.internal.v1.RecoveryService.DropCopies": "operators' tools work without it",
+        "mailraft.internal.v1.ShardLog.configuration_version": "it is stored only in backups",
+        "mailraft.internal.v1.ShardLog.time_ms": "it is stored only in backups",
+        "mailraft.internal.v1.AuditService.Scrub": "operator tools work without it",
+        "mailraft.internal.v1.InspectService.Hot": "operator tools work without it",
+        "mailraft.internal.v1.InspectService.HotNamed": "operator tools work without it",
+        "mailraft.internal.v1.InspectService.Measure": "operator tools work without it",
+        "mailraft.internal.v1.InspectService.Ping": "operator tools work without it",
+        "mailraft.internal.v1.RecoveryService.Survey": "operator tools work without it",
+        "mailraft.internal.v1.RecoveryService.Force": "operator tools work without it",
+        "mailraft.internal.v1.RecoveryService.DropCopies": "operator tools work without it",
         "mailraft.v1.Address.without_host": (
-            "lies within Derived, which nodes store as bytes and answer as it is"
+            "it is part of Derived, which nodes store and return as opaque bytes"
         ),
         "mailraft.internal.v1.ForceRequest.copy": (
-            "names a copy that the node itself has listed; one that does not know it lists none"
+            "it names a copy that the same node listed, and older nodes list no copies"
         ),
     }
 )
 
 
 def level_of(command: Message, names: Iterable[str] = ()) -> int:
-    """The lowest level at which every replica understands a command.
+    """Return the lowest feature level at which every replica supports a command.
 
-    names: of fields that it speaks of in words, as an update mask does.
+    `names` lists the full names of fields that the command refers to by name, as an update mask
+    does.
     """
     return max((_level(command), *(GATED.get(name, FIRST) for name in names)))
 
 
 def check(command: object, enabled: int, names: Iterable[str] = ()) -> None:
-    """Raises FeatureNotEnabledError for what a replica of the cluster may not understand yet."""
+    """Raise FeatureNotEnabledError if a command needs a higher feature level than `enabled`."""
     if enabled >= LEVEL or not isinstance(command, Message):
         return
     needed = level_of(command, names)
     if needed > enabled:
         raise errors.FeatureNotEnabledError(
-            f"this needs feature level {needed}, and the cluster is at {enabled}: bring every "
-            f"node to {version_of(needed)} or newer, then `mailraft upgrade finalize`"
+            f"this operation needs feature level {needed}, but the cluster is at level {enabled}: "
+            f"upgrade every node to {version_of(needed)} or newer, then run "
+            "`mailraft upgrade finalize`"
         )
 
 
 def told_in(metadata: Iterable[tuple[str, str | bytes]] | None) -> int:
-    """The level in the answer to a Hello; the first one where it has none."""
+    """Return the feature level from the metadata of a response to Hello, or 1 if it has none."""
     level = dict(metadata or ()).get(_METADATA_KEY, "")
     return int(level) if isinstance(level, str) and level.isdecimal() else FIRST
 
 
 def version_of(level: int) -> str:
-    """The first version that understands it, for people."""
-    return VERSIONS.get(level, f"the version with feature level {level}")
+    """Return the first release that supports a feature level, for use in messages to users."""
+    return VERSIONS.get(level, f"a release that supports feature level {level}")
 
 
 def _level(message: Message) -> int:
@@ -178,7 +181,7 @@ def _enum_level(kind: EnumDescriptor, number: int) -> int:
 
 @functools.cache
 def _may_hold(kind: Descriptor) -> bool:
-    """Whether anything within such a message is gated: most commands are not looked through."""
+    """Return whether a message type can contain a gated field, so that others need no scan."""
     return any(
         field.full_name in GATED or (field.enum_type is not None and _gated_values(field.enum_type))
         for each in reachable(kind)
@@ -191,7 +194,7 @@ def _gated_values(kind: EnumDescriptor) -> bool:
 
 
 def reachable(kind: Descriptor) -> list[Descriptor]:
-    """The type and all that its fields can hold, each once."""
+    """Return a message type and all message types that it can contain, each once."""
     found, waiting = {kind.full_name: kind}, [kind]
     while waiting:
         for field in waiting.pop().fields:

@@ -1,5 +1,7 @@
-"""Says why a server cannot be talked to where trying again does not help. gRPC tries on for as long
-as it may, and tells less.
+"""Diagnoses connection failures that a retry cannot fix, such as a wrong certificate.
+
+gRPC keeps reconnecting until the deadline and reports little about the cause, so this module probes
+the server directly with a TLS and HTTP/2 handshake.
 """
 
 from __future__ import annotations
@@ -10,24 +12,26 @@ import ssl
 from mailraft.wire import errors
 from mailraft.wire.credentials import TARGET_NAME, AnyCredentials, Credentials
 
-# A server that lives answers in this time, if it takes what it hears for a greeting.
+# A live server responds to a valid handshake within this time.
 ANSWER_S = 1.0
-# How a connection of HTTP/2 begins (RFC 9113 section 3.4), and the type of the first frame back.
+# These are the HTTP/2 connection preface (RFC 9113 section 3.4) and the type of the server's first
+# frame.
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\x04\0\0\0\0\0"
 SETTINGS = 4
-# How OpenSSL numbers the ways in which no authority that is trusted has signed a certificate.
+# These OpenSSL verification codes mean that no trusted authority signed the certificate.
 NO_ISSUER = (2, 7, 18, 19, 20, 21)
 
 
 class WrongServerError(errors.UnavailableError):
-    """Something listens at the address, and it is no server for these credentials."""
+    """The address is in use by something other than a mailraft server for these credentials."""
 
 
 def greet(address: str, credentials: AnyCredentials) -> None:
-    """Returns once a server has answered at host:port.
+    """Check that a server at host:port completes a TLS and HTTP/2 handshake.
 
-    Raises WrongServerError; FailedPreconditionError for certificates that do not fit together;
-    TimeoutError if it is silent, and another OSError if nobody is there or a file cannot be read.
+    Raises WrongServerError for an incompatible server, FailedPreconditionError if the local
+    certificate files are unusable, TimeoutError if the server does not respond, and another OSError
+    if nothing listens there or a file cannot be read.
     """
     context = _context(credentials) if isinstance(credentials, Credentials) else None
     try:
@@ -39,18 +43,18 @@ def greet(address: str, credentials: AnyCredentials) -> None:
         raise WrongServerError(_untrusted(address, error)) from None
     except (ssl.SSLError, ConnectionError, TimeoutError) as error:
         if isinstance(error, ssl.SSLError) and "_ALERT_" in (error.reason or ""):
-            raise WrongServerError(f"{address} refuses your certificate: {error.reason}") from None
+            raise WrongServerError(f"{address} rejected your certificate: {error.reason}") from None
         instead = _instead(address, secure=context is not None)
         if not instead:
             raise
     else:
-        instead = "another program does"
-    how = "with TLS" if context else "in plain text"
-    raise WrongServerError(f"no mailraft server answers {how} at {address}, {instead}")
+        instead = "another program is listening there"
+    how = "with TLS" if context else "without TLS"
+    raise WrongServerError(f"no mailraft server responds {how} at {address}: {instead}")
 
 
 def greet_all(addresses: tuple[str, ...], credentials: AnyCredentials) -> None:
-    """Raises WrongServerError if it is one at each address: a client may give up at once."""
+    """Raise WrongServerError if every address has an incompatible server, so retries are futile."""
     wrong = None
     for address in addresses:
         try:
@@ -68,14 +72,14 @@ def greet_all(addresses: tuple[str, ...], credentials: AnyCredentials) -> None:
 def _context(credentials: Credentials) -> ssl.SSLContext:
     authority, certificate, key = credentials.paths()
     for path in credentials.paths():
-        path.read_bytes()  # its error names the file, that of ssl does not
+        path.read_bytes()  # Unlike the error of the ssl module, this error names the file.
     try:
         context = ssl.create_default_context(cafile=authority)
         context.load_cert_chain(certificate, key)
     except ssl.SSLError as error:
-        what = f"{certificate}, its key or {authority} cannot be used: {error.reason or error}"
+        what = f"cannot load {certificate}, its key or {authority}: {error.reason or error}"
         raise errors.FailedPreconditionError(what) from None
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as gRPC does
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # gRPC uses the same flag.
     context.set_alpn_protocols(["h2"])
     return context
 
@@ -85,12 +89,15 @@ def _connect(address: str, context: ssl.SSLContext | None) -> socket.socket:
     plain = socket.create_connection((host.strip("[]"), port), ANSWER_S)
     if context is None:
         return plain
-    with plain:  # who wraps it takes it over
+    with plain:  # The TLS socket takes ownership of the file descriptor.
         return context.wrap_socket(plain, server_hostname=TARGET_NAME)
 
 
 def _speaks(address: str, context: ssl.SSLContext | None) -> bool:
-    """Whether what answers there speaks HTTP/2. Raises OSError; ConnectionError if it hangs up."""
+    """Return whether the server at an address responds with HTTP/2.
+
+    Raises OSError on failure, which is a ConnectionError if the server closes the connection.
+    """
     with _connect(address, context) as connection:
         connection.sendall(PREFACE)
         answer = connection.recv(len(PREFACE))
@@ -100,19 +107,25 @@ def _speaks(address: str, context: ssl.SSLContext | None) -> bool:
 
 
 def _instead(address: str, *, secure: bool) -> str:
-    """What does answer there, of what did not as it was greeted; empty: it is not known."""
+    """Describe what listens at an address after a failed handshake, or return "" if it is
+    unknown.
+    """
     try:
         if secure:
-            return "one in plain text does" if _speaks(address, None) else "another program does"
+            return (
+                "the server there does not use TLS"
+                if _speaks(address, None)
+                else "another program is listening there"
+            )
         anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
         _connect(address, anybody).close()
     except OSError:
         return ""
-    return "one with TLS does"
+    return "the server there requires TLS"
 
 
 def _untrusted(address: str, error: ssl.SSLCertVerificationError) -> str:
     if error.verify_code in NO_ISSUER:
-        return f"{address} belongs to another cluster than your certificates"
+        return f"{address} belongs to a different cluster than your certificates"
     return f"the certificate of {address} is not valid: {error.verify_message}"

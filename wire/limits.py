@@ -1,4 +1,4 @@
-"""Every limit of the API that both ends must know. Units last in names."""
+"""The limits of the API that both clients and servers must know. Units come last in names."""
 
 from __future__ import annotations
 
@@ -18,27 +18,28 @@ PASSWORD_HASH_MAX_BYTES = 1_024
 ALIAS_TARGETS_MAX = 1_000
 ALIAS_TARGET_MAX_BYTES = 1_024
 
-# One message in one call. RFC 5321 has no limit, most receivers refuse above 25-50 MiB.
+# This limits a message that is sent in a single call. Larger messages must be uploaded.
 MESSAGE_MAX_BYTES = 3 * 1024 * 1024
-# One message by UploadBlob.
+# This limits a message that is sent with UploadBlob. RFC 5321 sets no limit, but most mail servers
+# reject messages above 25 to 50 MiB.
 UPLOAD_MAX_BYTES = 50 * 1024 * 1024
-# How long an upload stays, unfinished or without a message that refers to it.
+# An upload is kept this long while it is incomplete or no message refers to it.
 UPLOAD_WINDOW_MS = 24 * 3600 * 1000
-# What our client uploads instead of sending it in one call.
+# The Python client uploads messages above this size instead of sending them in one call.
 UPLOAD_ABOVE_BYTES = 1024 * 1024
-# One gRPC message either way, with room for framing around one message of MESSAGE_MAX_BYTES.
+# This limits a gRPC request or response. It fits one message of MESSAGE_MAX_BYTES with its framing.
 RPC_MAX_BYTES = 4 * 1024 * 1024
-# What a mutation of a batch says whose own answer that leaves no room for.
-NO_ROOM = "it is done, but the batch's reply has no room for what it answers: ask again"
+# This is the error message for a mutation in a batch whose result does not fit in the response.
+NO_ROOM = "the write was applied, but the batch response is full; retry with the same request_id"
 DELIVERIES_PER_CALL_MAX = 256
 RECIPIENTS_PER_DELIVERY_MAX = 1_000
 RECIPIENTS_PER_CALL_MAX = 4_096
-# Mailboxes of all recipients of a call: bounds its reply.
+# This limits the target mailboxes of all recipients of a call, which bounds its response.
 TARGETS_PER_CALL_MAX = 16_384
 TARGETS_PER_MESSAGE_MAX = 64
 MESSAGES_PER_COMMAND_MAX = 1_000
 BATCH_ITEMS_MAX = 256
-# Unanswered calls in one tunnel.
+# This limits the outstanding calls in one tunnel.
 TUNNEL_CALLS_MAX = 64
 
 PAGE_SIZE_DEFAULT = 100
@@ -46,7 +47,7 @@ PAGE_SIZE_MAX = 1_000
 
 CHUNK_BYTES = 256 * 1024
 
-# Mail servers retry for five days; a request_id older than this is refused, never applied.
+# The window exceeds the five days for which mail servers retry. An older request_id is rejected.
 REQUEST_ID_WINDOW_MS = 7 * 24 * 3600 * 1000
 REQUEST_ID_FUTURE_MS = 10 * 60 * 1000
 REQUEST_BUCKET_MS = 3600 * 1000

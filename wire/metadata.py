@@ -1,4 +1,4 @@
-"""Metadata keys of calls, and their values (common.proto, Metadata)."""
+"""The gRPC metadata keys of the API and the encoding of their values (see common.proto)."""
 
 from __future__ import annotations
 
@@ -11,26 +11,29 @@ from mailraft.wire import errors
 ACCOUNT_KEY = "x-mailraft-account"
 EPOCH_KEY = "x-mailraft-epoch"
 
-# Printable ASCII stays, but % starts an escape and gRPC strips spaces at the ends.
+# Printable ASCII is not escaped, except for %, which starts an escape, and spaces, which gRPC
+# strips from both ends.
 _PLAIN = "".join(sorted(set(string.punctuation) - {"%"}))
 
 
 def encode_account(account_id: str) -> str:
-    """The value of x-mailraft-account."""
+    """Percent-encode an account ID as the value of the metadata key x-mailraft-account."""
     return quote(account_id, safe=_PLAIN)
 
 
 def decode_account(value: str) -> str:
-    """The account_id in x-mailraft-account; raises ValueError when it is not UTF-8."""
+    """Decode the account ID from x-mailraft-account. Raise ValueError if it is not UTF-8."""
     return unquote_to_bytes(value).decode()
 
 
 def check_account(
     sent: Iterable[tuple[str, str | bytes]] | None, account_id: str | None, field: str = ACCOUNT_KEY
 ) -> None:
-    """x-mailraft-account, on which a proxy may have decided, must name the account of the request.
+    """Raise BadFieldError if x-mailraft-account differs from the account of the request.
 
-    account_id: None for a request of many accounts. field: what BAD_FIELD names.
+    The check is needed because a proxy may have routed or authorized the call by that key.
+    `account_id` is None for a request that covers several accounts. `field` is the field name to
+    report in the error.
     """
     for key, value in sent or ():
         if key != ACCOUNT_KEY:
@@ -40,7 +43,5 @@ def check_account(
         except ValueError:
             named = None
         if named is None or named != account_id:
-            what = (
-                f"{ACCOUNT_KEY} must equal account_id, and is not sent with calls of many accounts"
-            )
+            what = f"{ACCOUNT_KEY} must equal account_id, and must be absent in multi-account calls"
             raise errors.BadFieldError(what, fields={field: what})

@@ -1,4 +1,4 @@
-"""What mailraft.wire.tracing does once it is enabled. The only importer of OpenTelemetry's API."""
+"""The OpenTelemetry backend of mailraft.wire.tracing, imported only when tracing is enabled."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from mailraft.wire.errors import MailraftError
 from mailraft.wire.tracing import TRACEPARENT_KEY, Attributes
 
-# Longer than any version of the format says: not even looked at.
+# A longer traceparent is invalid in every version of the format, and is not parsed.
 TRACEPARENT_MAX_CHARS = 128
 _FORMAT = TraceContextTextMapPropagator()
-# OpenTelemetry's conventions for gRPC: a caller's span has failed with any code but OK, a server's
-# with these. Others are what it rightly answers.
+# By OpenTelemetry's gRPC conventions, a client span fails with any code other than OK, but a server
+# span fails only with the codes below. The other codes are correct responses to bad requests.
 _RPC: Attributes = {"rpc.system.name": "grpc"}
 _FAULTS_OF_SERVERS = frozenset(
     {"UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"}
@@ -27,7 +27,7 @@ _FAULTS_OF_SERVERS = frozenset(
 
 
 class Tracer:
-    """Makes spans. Whether they are recorded is for the provider and its sampler."""
+    """Creates OpenTelemetry spans. The provider and its sampler decide which are recorded."""
 
     def __init__(self, provider: trace.TracerProvider | None) -> None:
         self._tracer = trace.get_tracer("mailraft", tracer_provider=provider)
@@ -36,7 +36,11 @@ class Tracer:
     def span(
         self, name: str, attributes: Attributes | None, parent: str, *, calls: bool = False
     ) -> Iterator[None]:
-        """parent: of the caller, who is elsewhere. calls: somebody elsewhere is called."""
+        """Run a block within a new span.
+
+        If `parent` is the traceparent of a remote caller, the span is a server span. Otherwise it
+        is a client span if `is_client` is true, and an internal span if not.
+        """
         kind = SpanKind.SERVER if parent else SpanKind.CLIENT if calls else SpanKind.INTERNAL
         with self._tracer.start_as_current_span(
             name,
@@ -80,7 +84,7 @@ class Tracer:
 
 
 def _fail(span: trace.Span, kind: SpanKind, error: BaseException) -> None:
-    """The kind of error alone: its text may name an account."""
+    """Mark a span as failed. Only the error type is recorded, as the text may name an account."""
     code = "CANCELLED" if isinstance(error, asyncio.CancelledError) else ""
     if isinstance(error, MailraftError):
         code = error.code.name
@@ -93,7 +97,10 @@ def _fail(span: trace.Span, kind: SpanKind, error: BaseException) -> None:
 
 
 def _context(parent: str) -> Context:
-    """What a traceparent says; nothing if it is none: the span then begins a trace."""
+    """Convert a traceparent to a context.
+
+    An invalid value gives an empty context and a new trace.
+    """
     usable = len(parent) <= TRACEPARENT_MAX_CHARS
     return _FORMAT.extract({TRACEPARENT_KEY: parent} if usable else {}, Context())
 

@@ -19,7 +19,7 @@ from mailraft.wire.password_schemes import digests, iterated, modular
 from mailraft.wire.password_schemes.verifier import Verifier
 
 PASSWORD_MAX_BYTES: Final = 1_024
-# OWASP's minimum for Argon2id, which takes about 30 ms and 19 MiB.
+# These are OWASP's minimum parameters for Argon2id, which use 19 MiB of memory.
 MEMORY_KIB, PASSES, LANES = 19_456, 2, 1
 
 _PREFIX = re.compile(r"\{([\w-]{1,20})(?:\.(\w{1,20}))?\}(.*)", re.DOTALL | re.ASCII)
@@ -34,7 +34,7 @@ Check = Callable[[bytes], bool]
 
 
 def hashed(password: str) -> str:
-    """Return a new hash. Raises ValueError if the password is empty or too long."""
+    """Hash a password with Argon2id. Raise ValueError if it is empty or too long."""
     derive = argon2.Argon2id(
         salt=os.urandom(16), length=32, iterations=PASSES, lanes=LANES, memory_cost=MEMORY_KIB
     )
@@ -47,12 +47,18 @@ def matches(stored: str, password: str) -> bool:
 
 
 def check_of(stored: str) -> Check:
-    """Return the function that verifies passwords. Raises ValueError for an invalid hash."""
+    """Return a function that verifies passwords against a hash.
+
+    Raise ValueError if it is invalid.
+    """
     return _parse(stored).verify
 
 
 def required_level(stored: str) -> int:
-    """Return the feature level at which every node can verify the hash. Raises ValueError."""
+    """Return the feature level that is needed to verify a hash.
+
+    Raise ValueError if it is invalid.
+    """
     return feature_levels.LOGINS if _parse(stored).in_level_3 else feature_levels.PASSWORD_SCHEMES
 
 
@@ -72,10 +78,10 @@ def from_dovecot(field: str, user: str) -> str:
     A plaintext password is hashed. Raises ValueError.
     """
     if not field.startswith(("{", "$")):
-        field = "{CRYPT}" + field  # Dovecot's default scheme
+        field = "{CRYPT}" + field  # This is Dovecot's default scheme.
     scheme, encoding, data = _split(field)
     if encoding not in ("", "HEX", "B64", "BASE64"):
-        raise ValueError("the encoding is unknown: use HEX, B64 or BASE64")
+        raise ValueError("unknown password encoding: use HEX, B64 or BASE64")
     if scheme in _PLAINTEXT:
         text = _decode_text(encoding, data)
         return hashed(_strip_length(text) if scheme == "PLAIN-TRUNC" else text)
@@ -88,7 +94,7 @@ def from_dovecot(field: str, user: str) -> str:
 
 
 def _strip_length(text: str) -> str:
-    """Remove the prefix `LENGTH-` of PLAIN-TRUNC."""
+    """Remove the `LENGTH-` prefix from a password in Dovecot's PLAIN-TRUNC scheme."""
     match = re.fullmatch(r"(\d{1,9})-(.*)", text, re.DOTALL | re.ASCII)
     if match is None:
         return text
@@ -98,12 +104,12 @@ def _strip_length(text: str) -> str:
 
 
 def _split(stored: str) -> tuple[str, str, str]:
-    """Return the scheme, the encoding and the data."""
+    """Split a `{SCHEME.ENCODING}data` password hash into its scheme, encoding and data."""
     if match := _PREFIX.fullmatch(stored):
         return match[1].upper(), (match[2] or "").upper(), match[3]
     if stored.startswith("$"):
         return "CRYPT", "", stored
-    raise ValueError("this is no password hash: it must begin with {SCHEME} or $")
+    raise ValueError("invalid password hash: it must start with {SCHEME} or $")
 
 
 def _parse(stored: str) -> Verifier:
@@ -122,11 +128,11 @@ def _parse(stored: str) -> Verifier:
         return digests.parse(scheme, encoding, data)
     if scheme in _PLAINTEXT:
         raise ValueError(f"{{{scheme}}} is a plaintext password, not a hash")
-    raise ValueError(f"the scheme {{{scheme}}} is not supported")
+    raise ValueError(f"the password scheme {{{scheme}}} is not supported")
 
 
 def _is_md5_crypt(encoding: str, data: str) -> bool:
-    """Dovecot's scheme MD5 holds either an MD5-crypt hash or a plain digest."""
+    """Return whether a hash in Dovecot's MD5 scheme is an MD5-crypt hash, not a plain digest."""
     return (digests.decode(encoding, data) if encoding else data.encode()).startswith(b"$1$")
 
 
@@ -140,5 +146,5 @@ def _decode_text(encoding: str, data: str) -> str:
 def _encode(password: str) -> bytes:
     encoded = password.encode()
     if not 1 <= len(encoded) <= PASSWORD_MAX_BYTES:
-        raise ValueError(f"a password has 1 to {PASSWORD_MAX_BYTES} bytes")
+        raise ValueError(f"a password must have 1 to {PASSWORD_MAX_BYTES} bytes")
     return encoded

@@ -1,4 +1,4 @@
-"""The slot of an account. Fixed for ever, since clients compute it too."""
+"""The hash slot of an account. The function must never change, because clients compute it too."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ SLOTS = 16_384
 
 
 def slot_of(account_id: str) -> int:
-    """The slot (0..SLOTS-1) of an account: xxh3-64 of its UTF-8 bytes, modulo SLOTS."""
-    if len(account_id) > limits.ACCOUNT_ID_MAX_BYTES:  # will be refused, and must not be kept
+    """Return an account's slot: the XXH3-64 hash of its UTF-8 ID, modulo SLOTS."""
+    # An overlong ID is rejected later and must not be cached.
+    if len(account_id) > limits.ACCOUNT_ID_MAX_BYTES:
         return _computed(account_id)
     return _known(account_id)
 
@@ -22,4 +23,4 @@ def _computed(account_id: str) -> int:
     return xxhash.xxh3_64_intdigest(account_id.encode()) % SLOTS
 
 
-_known = functools.lru_cache(maxsize=8192)(_computed)  # asked several times a call
+_known = functools.lru_cache(maxsize=8192)(_computed)  # Each call needs the slot several times.

@@ -1,12 +1,13 @@
-"""Opaque strings of the API: states, ids and page tokens.
+"""The encodings of the API's opaque strings: state tokens, etags, object IDs and page tokens.
 
+The formats are:
     state       "1" + base64url(varints restore_epoch, creation_index, modseq, position | u16 check)
-    etag        "E" + a state, with the MODSEQ at which the object was changed last
-    ids         a letter for the kind + numbers in base 32 (0-9 a-v): one spelling each, case apart
-                (RFC 8620 section 1.2 warns of ids that differ in case only)
-    page token  "1" + base64url(u32 crc32c of what follows | u64 hash of the request | position)
+    etag        "E" + a state token with the MODSEQ of the object's last change
+    ID          a letter for the object type + numbers in base 32 (0-9 a-v)
+    page token  "1" + base64url(u32 CRC-32C of the rest | u64 hash of the request | position)
 
-The checks find mistakes, not forgeries: a token that is opened is still to be validated.
+Each ID has exactly one spelling, and no two IDs differ only in case (see RFC 8620 section 1.2). The
+checksums detect mistakes but not forgeries, so a decoded token must still be validated.
 """
 
 from __future__ import annotations
@@ -36,7 +37,9 @@ _PAIRS = [high + low for high in _DIGITS for low in _DIGITS]
 
 
 class State(NamedTuple):
-    """Where an account is: incarnation (restore_epoch, creation_index), MODSEQ, place within."""
+    """An account's state: its incarnation, its MODSEQ, and a position within that MODSEQ's
+    changes.
+    """
 
     restore_epoch: int
     creation_index: int
@@ -49,14 +52,15 @@ class State(NamedTuple):
 
     @property
     def end(self) -> State:
-        """What is above all states of this incarnation and below those of every later one: where
-        an account is that was deleted.
+        """The state of this incarnation after its deletion.
+
+        It sorts above all other states of this incarnation, and below those of every later one.
         """
         return State(*self.incarnation, UINT64_MAX)
 
     @property
     def ended(self) -> bool:
-        """Whether it is the end of an incarnation."""
+        """Whether this is the final state of a deleted incarnation."""
         return self.modseq == UINT64_MAX
 
 
@@ -65,7 +69,7 @@ def encode_state(state: State) -> str:
     return _VERSION + _base64(body + _CHECK.pack(google_crc32c.value(body) & 0xFFFF))
 
 
-@functools.lru_cache(maxsize=4096)  # the same accounts and small numbers, over and over
+@functools.lru_cache(maxsize=4096)  # The same small numbers and account values recur often.
 def _varint(number: int) -> bytes:
     if not 0 <= number <= UINT64_MAX:
         raise ValueError(f"not an unsigned 64-bit number: {number}")
@@ -73,41 +77,41 @@ def _varint(number: int) -> bytes:
 
 
 def decode_state(token: str) -> State:
-    """Raises ValueError for what encode_state did not make."""
+    """Decode a state token. Raise ValueError if `encode_state` did not produce it."""
     body = _open(token, "state")
     body, check = body[: -_CHECK.size], body[-_CHECK.size :]
     if check != _CHECK.pack(google_crc32c.value(body) & 0xFFFF):
-        raise ValueError(f"not a state: {token!r}")
+        raise ValueError(f"invalid state token: {token!r}")
     numbers = varints(body)
     if len(numbers) != 4:
-        raise ValueError(f"not a state: {token!r}")
+        raise ValueError(f"invalid state token: {token!r}")
     return State(*numbers)
 
 
 def etag(state: State) -> str:
-    """Names one version of an object."""
+    """Encode the state of an object's last change as an etag."""
     return _ETAG + encode_state(state)
 
 
 def decode_etag(text: str) -> State:
-    """Raises ValueError for what etag did not make."""
+    """Decode an etag into a state. Raise ValueError if it is invalid."""
     return decode_state(text.removeprefix(_ETAG))
 
 
 def encode_incarnation(restore_epoch: int, creation_index: int) -> str:
-    """Returns the opaque form of State.incarnation."""
+    """Encode an account's incarnation as an opaque token."""
     return _INCARNATION + encode_state(State(restore_epoch, creation_index, 0))
 
 
-@functools.lru_cache(maxsize=4096)  # a connection sends the same one with every call
+@functools.lru_cache(maxsize=4096)  # A connection sends the same token with every call.
 def decode_incarnation(text: str) -> tuple[int, int]:
-    """Raises ValueError for a string that encode_incarnation did not return."""
+    """Decode an incarnation token into (restore epoch, creation index), or raise ValueError."""
     if not text.startswith(_INCARNATION):
-        raise ValueError(f"not an incarnation: {text!r}")
+        raise ValueError(f"invalid incarnation token: {text!r}")
     return decode_state(text.removeprefix(_INCARNATION)).incarnation
 
 
-# ---- ids ----------------------------------------------------------------------------------------
+# ---- Object IDs ----------------------------------------------------------------------------------
 
 
 def mailbox_id(number: int) -> str:
@@ -115,7 +119,7 @@ def mailbox_id(number: int) -> str:
 
 
 def parse_mailbox_id(text: str) -> int:
-    """As every parse_ here, raises ValueError for what is not an id of its kind."""
+    """Return the number in a mailbox ID. Raise ValueError if the text is not a mailbox ID."""
     return _number(text, "F", "mailbox")
 
 
@@ -136,28 +140,33 @@ def parse_thread_id(text: str) -> int:
 
 
 def blob_id(index: int, ordinal: int) -> str:
-    """The body that log entry `index` carried as its `ordinal`-th."""
+    """Format the ID of the body that has position `ordinal` in the log entry at `index`."""
     return f"B{_base32(index)}-{_base32(ordinal)}"
 
 
 def parse_blob_id(text: str) -> tuple[int, int]:
     index, dash, ordinal = text.partition("-")
     if not dash:
-        raise ValueError(f"not a blob id: {text!r}")
+        raise ValueError(f"invalid blob id: {text!r}")
     return _number(index, "B", "blob"), _number("B" + ordinal, "B", "blob")
 
 
-# ---- page tokens --------------------------------------------------------------------------------
+# ---- Page tokens ---------------------------------------------------------------------------------
 
 
 def page_token(request: Sequence[str | int], position: bytes) -> str:
-    """A token that goes on at `position`, for requests with these parameters only."""
+    """Encode a page token that resumes at `position` and is valid only for these request
+    parameters.
+    """
     bound = struct.pack(">Q", _hash(request)) + position
     return _VERSION + _base64(struct.pack(">I", google_crc32c.value(bound)) + bound)
 
 
 def open_page_token(token: str, request: Sequence[str | int]) -> bytes:
-    """The position in a token; raises BadPageTokenError for another request's, or none at all."""
+    """Return the position in a page token.
+
+    Raises BadPageTokenError if the token is malformed or belongs to a different request.
+    """
     try:
         body = _open(token, "page token")
         checksum, bound_to = _PAGE.unpack_from(body)
@@ -166,7 +175,7 @@ def open_page_token(token: str, request: Sequence[str | int]) -> bytes:
     if google_crc32c.value(body[4:]) != checksum:
         raise errors.BadPageTokenError
     if bound_to != _hash(request):
-        raise errors.BadPageTokenError("the page_token is of another request")
+        raise errors.BadPageTokenError("the page_token belongs to a different request")
     return body[_PAGE.size :]
 
 
@@ -178,25 +187,25 @@ def _hash(parts: Sequence[str | int]) -> int:
     return hasher.intdigest()
 
 
-# ---- letters and numbers ------------------------------------------------------------------------
+# ---- Text encodings ------------------------------------------------------------------------------
 
 
 def _base64(body: bytes) -> str:
-    # As base64.urlsafe_b64encode, in one step: each answer of a delivery has one.
+    # This is a faster equivalent of base64.urlsafe_b64encode, since every delivery result needs it.
     return binascii.b2a_base64(body, newline=False).translate(_URL_SAFE).rstrip(b"=").decode()
 
 
 def _open(token: str, what: str) -> bytes:
     if not token.startswith(_VERSION) or len(token) > TOKEN_MAX_CHARS:
-        raise ValueError(f"not a {what}: {token[:TOKEN_MAX_CHARS]!r}")
+        raise ValueError(f"invalid {what}: {token[:TOKEN_MAX_CHARS]!r}")
     text = token[1:]
     try:
         plain = text.encode("ascii").translate(_PLAIN)
         body = binascii.a2b_base64(plain + b"=" * (-len(plain) % 4))
     except (binascii.Error, ValueError):
-        raise ValueError(f"not a {what}: {token!r}") from None
-    if _base64(body) != text:  # the decoder passes over foreign characters
-        raise ValueError(f"not a {what}: {token!r}")
+        raise ValueError(f"invalid {what}: {token!r}") from None
+    if _base64(body) != text:  # The decoder ignores characters outside its alphabet.
+        raise ValueError(f"invalid {what}: {token!r}")
     return body
 
 
@@ -213,10 +222,10 @@ def _base32(number: int) -> str:
 def _number(text: str, letter: str, kind: str) -> int:
     digits = text[1:]
     if text[:1] != letter or not digits or digits.strip(_DIGITS):
-        raise ValueError(f"not a {kind} id: {text!r}")
+        raise ValueError(f"invalid {kind} id: {text!r}")
     if len(digits) > 13 or (digits[0] == "0" and digits != "0"):
-        raise ValueError(f"not a {kind} id: {text!r}")
+        raise ValueError(f"invalid {kind} id: {text!r}")
     number = int(digits, 32)
     if number > UINT64_MAX:
-        raise ValueError(f"not a {kind} id: {text!r}")
+        raise ValueError(f"invalid {kind} id: {text!r}")
     return number

@@ -1,8 +1,11 @@
-"""Traces (OpenTelemetry). Off unless a process enables them, and then nearly free.
+"""OpenTelemetry tracing.
 
-A trace travels as W3C Trace Context text (`traceparent`): in the metadata of a call, and in a
-delivery itself, since clients and routers put deliveries of many callers into one call. The base
-install has no OpenTelemetry; only `enable` needs it (mailraft[tracing], or the caller's own).
+It is off by default, and costs almost nothing until it is enabled.
+
+A trace is propagated as a W3C Trace Context `traceparent`, both in the metadata of a call and
+within each delivery, because clients and routers combine the deliveries of many callers into one
+call. The base installation does not include OpenTelemetry. Only `enable` needs it, from
+mailraft[tracing] or from the application's own dependencies.
 """
 
 from __future__ import annotations
@@ -24,8 +27,9 @@ _tracer: Tracer | None = None
 
 
 def enable(provider: TracerProvider | None = None) -> None:
-    """From now on calls of this process make spans, with this provider or OpenTelemetry's global
-    one. Raises ImportError where OpenTelemetry is not installed.
+    """Enable tracing in this process, with the given provider or OpenTelemetry's global provider.
+
+    Raises ImportError if OpenTelemetry is not installed.
     """
     global _tracer  # noqa: PLW0603  # one a process, as OpenTelemetry's own
     from mailraft.wire.open_telemetry import Tracer  # noqa: PLC0415  # an extra
@@ -34,7 +38,7 @@ def enable(provider: TracerProvider | None = None) -> None:
 
 
 def disable() -> None:
-    """No span is made any more."""
+    """Disable tracing in this process, so that no more spans are created."""
     global _tracer  # noqa: PLW0603
     _tracer = None
 
@@ -46,8 +50,9 @@ def enabled() -> bool:
 def span(
     name: str, attributes: Attributes | None = None, *, parent: str = ""
 ) -> AbstractContextManager[None]:
-    """A span around a block: below `parent`, which came with a request, else below the one that is
-    open.
+    """Return a context manager that runs a block within a span.
+
+    The span is a child of `parent`, a traceparent from a request, or otherwise of the current span.
     """
     if _tracer is None:
         return _OFF
@@ -55,21 +60,21 @@ def span(
 
 
 def calling(name: str, attributes: Attributes | None = None) -> AbstractContextManager[None]:
-    """A span around a call to another process, whose own spans will be below it."""
+    """Return a context manager for a client span around a call to another process."""
     if _tracer is None:
         return _OFF
     return _tracer.span(name, attributes, "", calls=True)
 
 
 def below(parent: str, name: str) -> AbstractContextManager[None]:
-    """A span around a request that came with a traceparent; empty: none."""
+    """Return a context manager for a server span under a traceparent. An empty one disables it."""
     if _tracer is None or not parent:
         return _OFF
     return _tracer.span(name, None, parent)
 
 
 def served(method: str, context: Any) -> AbstractContextManager[None]:
-    """A span around the handler of a call, if its caller sent a trace along."""
+    """Return a context manager for a server span, if the call's metadata has a traceparent."""
     if _tracer is None:
         return _OFF
     for key, value in context.invocation_metadata() or ():
@@ -79,24 +84,25 @@ def served(method: str, context: Any) -> AbstractContextManager[None]:
 
 
 def traceparent() -> str:
-    """Of the span that is open here, for a server that is called, which records the trace if this
-    process does; empty: no span is open.
+    """Return the traceparent of the current span to send with a call, or "" if there is no span.
+
+    It includes the sampling flag, so the server records the trace if this process does.
     """
     return "" if _tracer is None else _tracer.traceparent()
 
 
 def recorded() -> str:
-    """The traceparent of the span that is open here; empty: nothing is recorded."""
+    """Return the traceparent of the current span, or "" if that span is not being recorded."""
     return "" if _tracer is None else _tracer.recorded()
 
 
 def trace_id() -> str:
-    """Of the span that is open here; empty: nothing is recorded."""
+    """Return the trace ID of the current span, or "" if that span is not being recorded."""
     return recorded()[3:35]
 
 
 def metadata() -> tuple[tuple[str, str], ...]:
-    """What goes along with a call."""
+    """Return the gRPC metadata that propagates the current trace to a server."""
     parent = traceparent()
     return ((TRACEPARENT_KEY, parent),) if parent else ()
 
@@ -110,7 +116,10 @@ def past(
     now_s: float,
     attributes: Attributes | None = None,
 ) -> str:
-    """A span that is over, by times of a clock that now says now_s; answers its traceparent."""
+    """Record a span that has already ended, and return its traceparent.
+
+    The start and end times are readings of a clock whose current value is `now_s`.
+    """
     if _tracer is None or not parent:
         return ""
     return _tracer.past(parent, name, now_s - began_s, now_s - ended_s, attributes)

@@ -1,5 +1,5 @@
-"""Numbers as protobuf writes them: seven bits a byte, the lowest first. And fields of bytes, for
-what is written so often that an object of protobuf takes too long.
+"""Protobuf varints and length-delimited fields, for hot paths where message objects are too
+slow.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ UINT64_MAX = 2**64 - 1
 
 
 def varint(number: int) -> bytes:
-    """number: from 0 to UINT64_MAX."""
+    """Encode a number from 0 to UINT64_MAX as a protobuf varint."""
     if 0 <= number <= 0x7F:
         return number.to_bytes()
     if 0 <= number <= 0x3FFF:
@@ -24,7 +24,7 @@ def varint(number: int) -> bytes:
 
 
 def data(field: int, value: bytes) -> bytes:
-    """A field with bytes, a text or a record; nothing for none."""
+    """Encode a length-delimited protobuf field. An empty value is omitted and gives b""."""
     return _head(field, len(value)) + value if value else b""
 
 
@@ -34,7 +34,7 @@ def _head(field: int, length: int) -> bytes:
 
 
 def varints(body: bytes) -> list[int]:
-    """All numbers of a string. Raises ValueError where one is cut off, or too great."""
+    """Decode a sequence of varints. Raise ValueError if one is truncated or exceeds 64 bits."""
     numbers: list[int] = []
     number = shift = 0
     for byte in body:
@@ -47,5 +47,5 @@ def varints(body: bytes) -> list[int]:
             numbers.append(number)
             number = shift = 0
     if shift or (numbers and max(numbers) > UINT64_MAX):
-        raise ValueError("numbers that are cut off or too great")
+        raise ValueError("a varint is truncated or exceeds 64 bits")
     return numbers

@@ -1,9 +1,10 @@
-"""What all services share: the interface of their node, and the way from gRPC to a handler.
+"""The interface between gRPC handlers and their node, and the adapter from gRPC to a handler.
 
-A handler has the name of its method and is `async (request, Call) -> response`, or an async
-generator for a stream of responses. A method with a stream of requests gets their iterator in place
-of the request; an upload gets its header before that. Handlers raise MailraftError, or Refused of
-the mailstore. A call in a batch and a call alone run the same code.
+A handler has the name of its RPC. It is an `async (request, HandlerCall) -> response` function, or
+an async generator for a stream of responses. A client-streaming handler receives an iterator of
+requests, and an upload handler receives the header before the iterator. Handlers raise
+MailraftError or the mailstore's rejection exception. The same handler serves a separate call and a
+batch item.
 """
 
 from __future__ import annotations
@@ -37,16 +38,18 @@ from mailraft.wire.server.ready import Ready
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
-_SERIALIZED: Final = methodcaller("SerializeToString")  # of a message, and of what is Ready
+# This works for messages and pre-serialized responses.
+_SERIALIZED: Final = methodcaller("SerializeToString")
 
-# A reply, what grpc adds and the status of a batch's other items stay below limits.RPC_MAX_BYTES.
+# The margin keeps a response, gRPC's overhead and the errors of other batch items below
+# limits.RPC_MAX_BYTES.
 REPLY_MAX_BYTES = limits.RPC_MAX_BYTES - 512 * 1024
-# The stream of a caller that reads nothing for so long ends.
+# A stream is closed if its client reads no response for this long.
 SLOW_READER_S = 30.0
 
 
 class Node(Protocol):
-    """What services ask of the node that they are part of."""
+    """The interface through which the gRPC handlers use their node. It is exported as `Shards`."""
 
     @property
     def cluster(self) -> ClusterView: ...
@@ -55,68 +58,81 @@ class Node(Protocol):
     def node_name(self) -> str: ...
 
     def replica_for_account(self, account_id: str) -> Replica:
-        """This node's replica of the account's shard.
+        """Return this node's replica of the account's shard.
 
-        Raises StaleRouteError with the current epoch when there is none here.
+        Raises StaleRouteError with the current epoch if the node has no such replica.
         """
 
     def replicas(self) -> Iterable[Replica]:
-        """Every replica of a mail shard here, in any order."""
+        """Return this node's replicas of all mail shards, in no particular order."""
 
     @property
     def meta(self) -> Replica | None:
-        """The replica of the meta group here, if there is one."""
+        """This node's replica of the meta group, or None if it has none."""
 
     def body(self, group: GroupId, index: int, ordinal: int) -> bytes | None:
-        """A packed body as it is stored (mailraft.wire.bodies); None when it is not there."""
+        """Return a message body in its storage format (mailraft.wire.bodies), or None if it is
+        missing.
+        """
 
     @property
     def digest_exchange(self) -> DigestSource:
         """The state digests of the local replicas, and the results of comparing them with peers."""
 
     def position(self, group: GroupId) -> Position | None:
-        """How far the replica here is; None where none runs."""
+        """Return the log position of this node's replica of a group, or None if none is running."""
 
     async def other_positions(
         self, own: Position, group: GroupId, count: int, *, deadline_s: float
     ) -> list[Position]:
-        """Of the first `count` other voters that answer; fewer when not so many do in time."""
+        """Return the log positions of the first `count` other voters of a group that respond.
+
+        The list is shorter if fewer voters respond before the deadline.
+        """
 
     def policy(self) -> cluster_pb2.LevelPolicy:
-        """Which levels the cluster allows, and its defaults; unset fields where it says nothing."""
+        """Return the cluster's allowed and default consistency and acknowledgement levels.
+
+        Fields that the cluster has not configured are unset.
+        """
 
     def now_s(self) -> float:
-        """The monotonic clock that Replica takes deadlines on."""
+        """Return the time in seconds on the monotonic clock that Replica uses for deadlines."""
 
     def wall_ms(self) -> int:
-        """Milliseconds since the Unix epoch."""
+        """Return the wall-clock time in milliseconds since the Unix epoch."""
 
     def stamp_ms(self) -> int:
-        """The same, for a command of a leader. Raises NoLeaderError while this clock is off."""
+        """Return the wall-clock time in milliseconds for a command that this node proposes as
+        leader.
+
+        Raises NoLeaderError while this node's clock differs too much from those of its peers.
+        """
 
     def settle(self, command: command_pb2.Command) -> None:
-        """Put into a command what the cluster's settings have to say to it."""
+        """Copy the cluster settings that affect a command, such as the undelete window, into it."""
 
     def admit(self, replica: Replica, command: command_pb2.Command) -> None:
-        """Raises DiskFullError for a command that there is no room for."""
+        """Raise DiskFullError if there is not enough free disk space to accept a command."""
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call on its way through a handler.
+    """The context that a handler receives with each request.
 
-    points: by shard, where the LINEARIZABLE reads of a batch may read
-    (read_levels.with_read_indexes). step: all calls of a batch have the same.
+    `points` maps each shard to the read point for the LINEARIZABLE reads of a batch, or to the
+    error that prevented obtaining it. All items of a batch share the same `step`, which decides
+    when they yield to the event loop.
     """
 
     node: Node
-    deadline_s: float  # on Node.now_s; infinite for a stream that its caller ends
+    deadline_s: float  # This is on the node's monotonic clock, and infinite for a client stream.
     points: Mapping[GroupId, ReadPoint | errors.MailraftError] = field(default_factory=dict)
     step: Step = field(default_factory=Step)
 
 
 class ReplyRoom:
-    """What still fits a reply. One item always does."""
+    """Tracks how many more bytes fit in a response. The first item always fits."""
 
     def __init__(self) -> None:
         self.left_bytes = REPLY_MAX_BYTES
@@ -131,7 +147,7 @@ Handler = Callable[..., Any]
 
 
 class Service(NamedTuple):
-    """A service of mailraft.v1, and a handler for each of its methods, by name."""
+    """A gRPC service of mailraft.v1 with the handler for each of its methods, by method name."""
 
     descriptor: ServiceDescriptor
     handlers: Mapping[str, Handler]
@@ -156,19 +172,17 @@ def bind_service(name: str, *providers: object) -> Service:
 
 
 def to_error(error: Exception, what: str) -> errors.MailraftError:
-    """The error that a caller gets for an exception of a handler."""
+    """Convert an exception from a handler into the API error that the caller receives."""
     if isinstance(error, Refused):
         return convert.refusal(error.to_refusal())
     return observed.to_error(error, what)
 
 
-# ---- from gRPC to a handler ----------------------------------------------------------------------
+# ---- Adapters from gRPC to handlers --------------------------------------------------------------
 
 
 def generic_handler(served: Service, node: Node) -> grpc.GenericRpcHandler[Any, Any]:
-    """What a grpc.aio server needs to serve it, behind the Interceptor, which turns errors into
-    statuses.
-    """
+    """Create the grpc.aio handler that serves all methods of a service on a node."""
     methods = served.descriptor.methods_by_name
     made = {
         name: _method_handler(handler, node, methods[name])
@@ -217,7 +231,9 @@ def _uploading(handler: Handler, node: Node, method: MethodDescriptor) -> Handle
         try:
             first = await anext(requests, None)
             if first is None or first.WhichOneof("part") != "header":
-                raise errors.BadFieldError(fields={"header": "the first message must be it"})
+                raise errors.BadFieldError(
+                    fields={"header": "must be the first message of the upload"}
+                )
             _check_account(first.header, context)
             access.check_account(first.header.account_id)
             response: Message = await handler(first.header, requests, Call(node, math.inf))

@@ -1,4 +1,4 @@
-"""The table of handlers for all methods of mailraft.v1, and their registration on a server."""
+"""Binds the handlers of a node to the services of mailraft.v1, and adds them to a gRPC server."""
 
 from __future__ import annotations
 

@@ -59,18 +59,21 @@ def decode(encoding: str, data: str) -> bytes:
         return bytes.fromhex(data) if encoding == "HEX" else base64.b64decode(data, validate=True)
     except ValueError:
         name = "hexadecimal" if encoding == "HEX" else "base64"
-        raise ValueError(f"this is no password hash: it is not valid {name}") from None
+        raise ValueError(f"invalid password hash: the data is not valid {name}") from None
 
 
 def parse(scheme: str, encoding: str, data: str) -> Verifier:
-    """Parse the digest of password and salt, which is followed by the salt. Raises ValueError."""
+    """Parse a hash that consists of the digest of password and salt, followed by the salt.
+
+    Raises ValueError if the data is malformed.
+    """
     digest = SCHEMES[scheme]
     # Like Dovecot, recognize an unsalted digest in hexadecimal by its length.
     detected = not encoding and not digest.salted and len(data) == 2 * digest.size_bytes
     raw = decode("HEX" if detected else encoding, data)
     expected, salt = raw[: digest.size_bytes], raw[digest.size_bytes :]
     if len(expected) < digest.size_bytes or bool(salt) != digest.salted:
-        raise ValueError(f"this is no {scheme} hash: it has {len(raw)} bytes")
+        raise ValueError(f"invalid {scheme} hash: unexpected length of {len(raw)} bytes")
     return Verifier(
         lambda password: hmac.compare_digest(digest.compute(password + salt), expected),
         in_level_3=digest.in_level_3 and not detected,

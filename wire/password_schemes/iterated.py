@@ -21,7 +21,7 @@ OTP_SEQUENCE_MAX = 9_999
 def _match(scheme: str, pattern: str, data: str) -> re.Match[str]:
     match = re.fullmatch(pattern, data, re.ASCII)
     if match is None:
-        raise ValueError(f"this is no {scheme} hash")
+        raise ValueError(f"invalid {scheme} hash")
     return match
 
 
@@ -37,7 +37,7 @@ def _pbkdf2(data: str) -> Verifier:
 
 
 def _scram(algorithm: str, data: str) -> Verifier:
-    """Parse `rounds,salt,StoredKey,ServerKey` (RFC 5802 section 3)."""
+    """Parse a SCRAM hash of the form `rounds,salt,StoredKey,ServerKey` (RFC 5802 section 3)."""
     match = _match("SCRAM", r"(\d{1,9}),([^,]+),([^,]+),([^,]+)", data)
     rounds, salt, stored_key = int(match[1]), decode("B64", match[2]), decode("B64", match[3])
     check_cost("rounds", rounds, 1, ROUNDS_MAX)
@@ -53,7 +53,7 @@ def _scram(algorithm: str, data: str) -> Verifier:
 
 
 def _otp(data: str) -> Verifier:
-    """Parse `algorithm sequence seed hash` (RFC 2289), which verifies the pass phrase."""
+    """Parse an OTP hash, `algorithm sequence seed hash` (RFC 2289), to verify its pass phrase."""
     match = _match("OTP", r"(md4|md5|sha1) (\d{1,9}) (\w{1,16}) ([0-9a-fA-F]{16})", data)
     sequence = int(match[2])
     check_cost("rounds", sequence, 0, OTP_SEQUENCE_MAX)

@@ -8,8 +8,8 @@ from __future__ import annotations
 import ctypes
 import functools
 
-_CRYPT_DATA_BYTES = 32_768  # sizeof(struct crypt_data)
-_SALT_INVALID, _SALT_METHOD_DISABLED = 1, 2  # results of crypt_checksalt(3)
+_CRYPT_DATA_BYTES = 32_768  # This is sizeof(struct crypt_data).
+_SALT_INVALID, _SALT_METHOD_DISABLED = 1, 2  # crypt_checksalt(3) returns these values.
 
 
 @functools.cache
@@ -34,7 +34,7 @@ def supports(setting: str) -> bool:
 
 
 def crypt(password: bytes, setting: str) -> bytes | None:
-    """Hash a password. Return None if libxcrypt is missing or rejects an argument."""
+    """Hash a password with libxcrypt. Return None if it is missing or rejects an argument."""
     library = _load()
     if library is None or b"\0" in password:  # C would ignore everything after a NUL.
         return None

@@ -1,4 +1,4 @@
-"""Hashes in the formats of crypt(5), and Argon2."""
+"""Parsers for password hashes in the formats of crypt(5), and for Argon2."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ _ROUNDS_MAX_IN_LEVEL_3 = 100_000
 _ROUNDS_MIN, _ROUNDS_DEFAULT = 1_000, 5_000
 _BCRYPT_STRONG_COST, _BCRYPT_PASSWORD_BYTES = 10, 72
 _DES_PASSWORD_BYTES = 8
-_ARGON2_STRONG_KIB = 7 * 1024  # the smallest memory size that OWASP recommends
+_ARGON2_STRONG_KIB = 7 * 1024  # This is the smallest memory size that OWASP recommends.
 _ALPHABET: Final = "./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
 
 def parse(data: str) -> Verifier:
-    """Recognize the method by the form of the hash. Raises ValueError."""
+    """Parse a crypt(5) or Argon2 hash by its format. Raise ValueError if it is unsupported."""
     for pattern, build in _FORMATS:
         if match := re.fullmatch(pattern, data, re.ASCII):
             return build(match)
-    raise ValueError("this is no password hash in a supported format")
+    raise ValueError("the password hash is not in a supported format")
 
 
 def _argon2(match: re.Match[str]) -> Verifier:
@@ -92,7 +92,7 @@ def _sha_crypt(match: re.Match[str]) -> Verifier:
 
 
 def _yescrypt(match: re.Match[str]) -> Verifier:
-    """Bound the memory, which is 128 * N * r bytes.
+    """Parse a yescrypt hash, and check its memory use, which is 128 * N * r bytes.
 
     The pattern admits only the three one-character parameters that crypt_gensalt(3) writes.
     """
@@ -117,7 +117,7 @@ def _sha1_crypt(match: re.Match[str]) -> Verifier:
 
 
 def _des(match: re.Match[str]) -> Verifier:
-    """DES reads seven bits of each of the first eight bytes."""
+    """Parse a DES crypt hash, which covers only seven bits of each of the first eight bytes."""
     return _system_crypt(match)._replace(
         covers=lambda password: len(password) < _DES_PASSWORD_BYTES and password.isascii()
     )
@@ -126,7 +126,7 @@ def _des(match: re.Match[str]) -> Verifier:
 def _system_crypt(match: re.Match[str]) -> Verifier:
     stored = match[0]
     if not libcrypt.supports(stored):
-        raise ValueError("this hash needs libxcrypt, which is missing here or rejects it")
+        raise ValueError("this hash needs libxcrypt, which is not installed or does not support it")
     return Verifier(
         lambda password: hmac.compare_digest(
             libcrypt.crypt(password, stored) or b"", stored.encode()

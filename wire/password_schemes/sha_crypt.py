@@ -15,7 +15,9 @@ _ALPHABET: Final = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstu
 def sha_crypt(
     kind: Callable[[bytes], hashlib._Hash], key: bytes, salt: bytes, rounds: int
 ) -> bytes:
-    """Return the last field of a `$5$` or `$6$` hash."""
+    """Compute the SHA-crypt digest of a password, which is the last field of a `$5$` or `$6$`
+    hash.
+    """
 
     def repeat(piece: bytes, length: int) -> bytes:
         return (piece * (length // len(piece) + 1))[:length]

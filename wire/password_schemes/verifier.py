@@ -7,16 +7,18 @@ from typing import NamedTuple
 
 
 class Verifier(NamedTuple):
-    """A parsed hash."""
+    """A parsed password hash, with a function that verifies passwords against it."""
 
     verify: Callable[[bytes], bool]
     # Whether the hash should be replaced by Argon2id at the next login.
     weak: bool = True
     # Whether nodes at feature level 3 can verify the hash.
     in_level_3: bool = False
-    # Whether a match proves that every byte of this password is right. Some schemes ignore a part.
+    # Whether a match proves that every byte of this password is correct. Some schemes ignore a
+    # part.
     covers: Callable[[bytes], bool] = lambda password: b"\0" not in password
-    # Why no password can match. Level 3 stored such hashes, so a restore must still accept them.
+    # The reason why no password can match. Level 3 stored such hashes, so a restore must accept
+    # them.
     defect: str = ""
 
 
@@ -26,6 +28,11 @@ def defective(reason: str) -> Verifier:
 
 
 def check_cost(name: str, value: int, minimum: int, maximum: int) -> None:
-    """Reject a cost parameter that is out of range: anybody can make a node compute the hash."""
+    """Raise ValueError if a cost parameter of a password hash is out of range.
+
+    The bound is needed because any login attempt makes a node compute the hash.
+    """
     if not minimum <= value <= maximum:
-        raise ValueError(f"the hash has {name} {value}, but {minimum} to {maximum} is allowed")
+        raise ValueError(
+            f"the hash parameter {name} is {value}, but must be {minimum} to {maximum}"
+        )

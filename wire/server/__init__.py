@@ -1,1 +1,1 @@
-"""The interceptor of servers: roles, limits of callers, metrics, slow log and audit log."""
+"""Server-side handling of every call: authorization, rate limits, metrics and logs."""

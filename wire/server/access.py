@@ -1,8 +1,9 @@
-"""Roles of callers, and the table of which role may call which RPC.
+"""Authentication of callers, and the table of the roles that may call each RPC.
 
-A role is the OU of a certificate that the cluster's authority signed. Only a router may say on
-whose behalf it calls (PRINCIPAL_KEY); that role then counts. What is not in the table is refused to
-everybody. Plain text (--insecure, loopback only) knows no roles: everybody is believed.
+A caller's role is the organizational unit (OU) of its certificate, which the cluster's certificate
+authority signed. Only a router may call on behalf of another principal (PRINCIPAL_KEY), whose role
+then applies. An RPC that is not in the table is denied to all roles. Plaintext connections
+(--insecure, loopback only) have no roles, and may call everything.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from mailraft.wire import errors, method_policies
 from mailraft.wire.server import accounts
 from mailraft.wire.server.accounts import Accounts
 
-PRINCIPAL_KEY = "x-mailraft-principal"  # role/name
+PRINCIPAL_KEY = "x-mailraft-principal"  # The value has the form role/name.
 
 
 class Role(enum.StrEnum):
-    """Who presents a certificate: its OU."""
+    """The role of a caller, which is the organizational unit (OU) of its certificate."""
 
     NODE = "node"
     ROUTER = "router"
@@ -36,11 +37,11 @@ class Role(enum.StrEnum):
 
     @property
     def serves(self) -> bool:
-        """True if others connect to it."""
+        """Whether a process with this role accepts gRPC connections, as nodes and routers do."""
         return self in (Role.NODE, Role.ROUTER)
 
 
-# What release 0.1.0 called them; its certificates stay valid until they expire.
+# Release 0.1.0 used these role names, and its certificates stay valid until they expire.
 _OLD_NAMES = {"client": Role.SERVICE, "admin": Role.OPERATOR}
 EVERYBODY = frozenset(Role)
 OPERATE = frozenset({Role.OPERATOR})
@@ -85,7 +86,7 @@ _BATCH_ITEM_PATHS = {
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """Who calls: the role and the name (CN) of a certificate, and the accounts it is limited to."""
+    """An authenticated caller: the role, common name and allowed accounts of its certificate."""
 
     role: Role
     name: str
@@ -96,7 +97,9 @@ class Principal:
 
 
 def role_of(unit: str) -> Role | None:
-    """The role that an OU names; None: no role of ours."""
+    """Return the role for a certificate's organizational unit, or None if the unit is not a
+    role.
+    """
     try:
         return _OLD_NAMES.get(unit) or Role(unit)
     except ValueError:
@@ -107,43 +110,50 @@ _caller: ContextVar[Principal | None] = ContextVar("mailraft_principal", default
 
 
 def call_for(caller: Principal | None) -> None:
-    """What runs here from now on is on behalf of a caller."""
-    _caller.set(caller)  # gRPC runs each call in a task of its own: nothing to put back
+    """Set the principal on whose behalf the current task runs."""
+    _caller.set(caller)  # gRPC runs each call in its own task, so no reset is needed.
 
 
 def check_account(account_id: str) -> None:
-    """Of a stream's message. Raises AccountNotAllowedError unless its caller may act on it."""
+    """Raise AccountNotAllowedError unless the current caller may access an account.
+
+    Stream handlers call this for the account in each message that they receive.
+    """
     caller = _caller.get()
     if caller is not None:
         caller.accounts.check(account_id)
 
 
 def metadata() -> tuple[tuple[str, str], ...]:
-    """What a router adds to a call that it forwards for one caller (of many together: nothing)."""
+    """Return the metadata that names the current caller in a call that a router forwards.
+
+    It is empty if there is no single caller, as in a batch that combines the calls of several.
+    """
     caller = _caller.get()
     return () if caller is None else ((PRINCIPAL_KEY, str(caller)),)
 
 
-# An OU in a subject as RFC 4514 writes it: a comma within a value has a backslash before it.
+# This matches an OU in an RFC 4514 subject, in which a comma within a value is escaped.
 _UNIT = re.compile(r"(?:^|(?<!\\),)OU=([a-z]+)(?=,|$)")
 
 
 def authenticated(context: Any) -> Principal | None:
-    """Whose certificate a call came with; None: plain text, which has none.
+    """Return the principal of a call's client certificate, or None for a plaintext connection.
 
-    Raises CredentialsInvalidError for a certificate that names no role, or more than one.
+    Raises CredentialsMissingError for a TLS call without a certificate, and CredentialsInvalidError
+    unless the certificate has exactly one role.
     """
     shown: Mapping[str, Iterable[bytes]] = context.auth_context()
     names = tuple(shown.get("x509_common_name", ()))
     subjects = tuple(shown.get("x509_subject", ()))
     if not names and not subjects:
         if shown.get("transport_security_type", [b""]) == [b"ssl"]:
-            raise errors.CredentialsMissingError("no certificate was shown")
+            raise errors.CredentialsMissingError("no client certificate was presented")
         return None
     return _principal(names, subjects, tuple(shown.get("peer_uri", ())))
 
 
-@functools.lru_cache(maxsize=1024)  # of certificates of the cluster's authority, at every call
+@functools.lru_cache(maxsize=1024)  # Every call parses its certificate, so the result is cached.
 def _principal(
     shown_names: tuple[bytes, ...], shown_subjects: tuple[bytes, ...], shown_uris: tuple[bytes, ...]
 ) -> Principal:
@@ -152,42 +162,53 @@ def _principal(
     units = _UNIT.findall(subjects[0]) if len(subjects) == 1 else []
     role = role_of(units[0]) if len(units) == 1 else None
     if role is None or len(names) != 1 or not names[0]:
-        raise errors.CredentialsInvalidError("the certificate names no role of mailraft, or nobody")
+        raise errors.CredentialsInvalidError(
+            "the certificate needs one mailraft role (OU) and one name (CN)"
+        )
     try:
         limited_to = accounts.of_uris([each.decode() for each in shown_uris])
     except ValueError:
-        raise errors.CredentialsInvalidError("the certificate's accounts make no sense") from None
+        raise errors.CredentialsInvalidError(
+            "the certificate has invalid account patterns"
+        ) from None
     if limited_to.limited and role is not Role.SERVICE:
-        raise errors.CredentialsInvalidError("only a service is limited to accounts")
+        raise errors.CredentialsInvalidError(
+            "only a service certificate can be limited to accounts"
+        )
     return Principal(role, names[0], limited_to)
 
 
 def admitted(
     method: str, caller: Principal | None, metadata: Iterable[tuple[str, str | bytes]]
 ) -> Principal | None:
-    """On whose behalf a call may go on, by whose certificate was shown. Raises
-    MethodNotAllowedError.
+    """Check that a caller may call a method, and return the principal that the call acts for.
+
+    That principal is the caller itself, unless a router names another one in the metadata. Raises
+    MethodNotAllowedError if the call is denied.
     """
     if caller is None:
         return None
     named = [value for key, value in metadata if key == PRINCIPAL_KEY]
     if named:
         if caller.role is not Role.ROUTER or len(named) != 1:
-            raise errors.MethodNotAllowedError(f"{PRINCIPAL_KEY} is for a router to set, once")
+            raise errors.MethodNotAllowedError(
+                f"{PRINCIPAL_KEY} may be set only by a router, and only once"
+            )
         unit, _, name = str(named[0]).partition("/")
         role = role_of(unit)
         if role is None:
-            raise errors.MethodNotAllowedError(f"{PRINCIPAL_KEY} names no role")
+            raise errors.MethodNotAllowedError(f"{PRINCIPAL_KEY} has an unknown role")
         caller = Principal(role, name)
     if caller.role not in TABLE.get(method, ()):
-        raise errors.MethodNotAllowedError(f"{method} is not for the role {caller.role}")
+        raise errors.MethodNotAllowedError(f"the role {caller.role} may not call {method}")
     return caller
 
 
 def authorize_request(method: str, caller: Principal | None, request: Any) -> list[str]:
-    """Check the items of a batch against the table, and return the calls to record for a request.
+    """Authorize the items of a batch, and return the gRPC paths to write to the audit log.
 
-    Raises MethodNotAllowedError if the caller's role may not make one of the calls in a batch.
+    For a request that is not a batch, only the audit paths are computed. Raises
+    MethodNotAllowedError if the caller's role may not make one of the calls in a batch.
     """
     if caller is None:
         return []
@@ -197,7 +218,7 @@ def authorize_request(method: str, caller: Principal | None, request: Any) -> li
         paths = [_BATCH_ITEM_PATHS[field] for field in fields if field is not None]
         for path in paths:
             if caller.role not in TABLE[path]:
-                raise errors.MethodNotAllowedError(f"{path} is not for the role {caller.role}")
+                raise errors.MethodNotAllowedError(f"the role {caller.role} may not call {path}")
     audited = [path for path in paths if path in _ALWAYS_AUDITED]
     if caller.role is Role.OPERATOR:
         audited += sorted(_READING.intersection(paths))
@@ -206,11 +227,14 @@ def authorize_request(method: str, caller: Principal | None, request: Any) -> li
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What became of a call that is recorded: every refusal, every action of an operator, every
-    call by which one reads mail, every change of a password or alias, and every account deletion.
+    """An entry for the audit log: a call, its caller, and whether the call was allowed.
+
+    The audit log records every denied call, every administrative action or message read by an
+    operator, every change of a password or alias, and every account deletion.
     """
 
     method: str
-    caller: Principal | str | None  # at a gateway an account; None: not known
-    peer: str  # its address, as gRPC writes it
-    refused: str = ""  # why; empty: it was let through
+    # A gateway records an account ID. None means that the caller is unknown.
+    caller: Principal | str | None
+    peer: str  # This is the caller's network address in gRPC's notation.
+    refused: str = ""  # This is the reason for a denial, or empty if the call was allowed.

@@ -1,8 +1,9 @@
-"""Limits a caller to the accounts that its certificate names by patterns.
+"""Restricts a caller to the accounts that match the patterns in its certificate.
 
-A pattern is an account id in which one `*` stands for anything, or nothing. It is in a certificate
-as a URI among its alternative names (`mailraft:accounts/team-*`); without any, all accounts are
-meant. Pure.
+A pattern is an account ID with at most one `*`, which matches any text, including none. Patterns
+are stored as URIs in the certificate's subject alternative names, such as
+`mailraft:accounts/team-*`. A certificate without patterns allows all accounts. This module performs
+no I/O.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ Item = TypeVar("Item")
 
 @dataclass(frozen=True, slots=True)
 class Accounts:
-    """Those that match one of the patterns; without patterns: all."""
+    """The set of accounts that match one of the patterns, or all accounts if there are none."""
 
     patterns: tuple[str, ...] = ()
 
@@ -41,9 +42,14 @@ class Accounts:
         return not self.patterns or any(_matches(each, account_id) for each in self.patterns)
 
     def check(self, account_id: str) -> None:
-        """Raises AccountNotAllowedError, which does not repeat what was asked for."""
+        """Raise AccountNotAllowedError if an account is not in this scope.
+
+        The error omits its ID.
+        """
         if account_id not in self:
-            raise errors.AccountNotAllowedError("the certificate is limited to other accounts")
+            raise errors.AccountNotAllowedError(
+                "the certificate does not allow access to this account"
+            )
 
 
 ALL = Accounts()
@@ -58,49 +64,53 @@ def _matches(pattern: str, account_id: str) -> bool:
 
 
 def checked(pattern: str) -> str:
-    """The same. Raises ValueError unless it is a pattern."""
+    """Return an account pattern unchanged, or raise ValueError if it is invalid."""
     if not 1 <= len(pattern.encode()) <= limits.ACCOUNT_ID_MAX_BYTES:
-        raise ValueError(f"a pattern has 1 to {limits.ACCOUNT_ID_MAX_BYTES} bytes")
+        raise ValueError(f"an account pattern must have 1 to {limits.ACCOUNT_ID_MAX_BYTES} bytes")
     if pattern.count("*") > 1:
-        raise ValueError(f"{pattern!r} has more than one *")
+        raise ValueError(f"the account pattern {pattern!r} has more than one *")
     return pattern
 
 
 def uri_of(pattern: str) -> str:
-    """How a certificate says it. Raises ValueError."""
+    """Encode an account pattern as a URI for a certificate. Raise ValueError if it is invalid."""
     return URI_PREFIX + quote(checked(pattern), safe="*@")
 
 
 def of_uris(uris: Iterable[str]) -> Accounts:
-    """What the URIs of a certificate limit it to; others than ours say nothing.
+    """Return the account scope that a certificate's URIs define.
 
-    Raises ValueError for one of ours that is no pattern: it must not open what it was to close.
+    Other URIs are ignored.
+
+    Raises ValueError for an invalid mailraft URI, because ignoring it could allow all accounts.
     """
     found = [uri.removeprefix(URI_PREFIX) for uri in uris if uri.startswith(URI_PREFIX)]
     if len(found) > PATTERNS_MAX:
-        raise ValueError(f"more than {PATTERNS_MAX} patterns")
+        raise ValueError(f"the certificate has more than {PATTERNS_MAX} account patterns")
     return Accounts(tuple(checked(unquote_to_bytes(each).decode()) for each in found))
 
 
-# ---- requests ------------------------------------------------------------------------------------
+# ---- Filtering of requests -----------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Narrowed:
-    """A request without the parts that its caller may not ask for, and what puts their refusals
-    into its response. request None: nothing is left of it, `restored(None)` answers it.
+    """A request from which the items for forbidden accounts have been removed.
+
+    `merge_denials` takes the handler's response and inserts an error for each removed item. If no
+    item remains, `request` is None and `merge_denials(None)` builds the entire response.
     """
 
     request: Any
-    refused: int  # parts
+    refused: int  # This is the number of removed items.
     restored: Callable[[Any], Any]
 
 
 def narrowed(method: str, request: Any, accounts: Accounts) -> Narrowed:
-    """What is left of a request for a limited caller.
+    """Remove the parts of a request that concern accounts outside the caller's scope.
 
-    Of calls that carry parts of many callers (a client joins what its callers ask for) the parts
-    that are not allowed are refused alone. Raises AccountNotAllowedError for all else.
+    In deliveries and batches, which may combine unrelated calls, only the forbidden items are
+    denied. Any other request for a forbidden account raises AccountNotAllowedError.
     """
     if isinstance(request, delivery_pb2.DeliverMessagesRequest):
         return _narrowed_deliveries(request, accounts)
@@ -119,7 +129,9 @@ def _check(method: str, request: Any, accounts: Accounts) -> None:
     if account_id is not None:
         accounts.check(account_id)
     elif method not in _ACCOUNT_INDEPENDENT_PATHS and not method.startswith("/grpc."):
-        raise errors.AccountNotAllowedError(f"{method} is about all accounts")
+        raise errors.AccountNotAllowedError(
+            f"{method} covers all accounts, but the certificate is limited"
+        )
 
 
 def _narrowed_deliveries(
@@ -166,7 +178,7 @@ def _fill(
     allowed: Sequence[bool],
     answers: Iterator[delivery_pb2.RecipientResult],
 ) -> None:
-    error = errors.AccountNotAllowedError("the certificate is limited to other accounts")
+    error = errors.AccountNotAllowedError("the certificate does not allow access to this account")
     for one in allowed:
         if one:
             result.recipients.append(next(answers))
@@ -185,12 +197,13 @@ def _narrowed_items(request: batch_pb2.ExecuteRequest, accounts: Accounts) -> Na
     left.CopyFrom(request)
     del left.items[:]
     left.items.extend(_only(request.items, allowed))
-    error = errors.AccountNotAllowedError("the certificate is limited to other accounts")
+    error = errors.AccountNotAllowedError("the certificate does not allow access to this account")
 
     def restored(response: Any) -> batch_pb2.ExecuteResponse:
         answered = batch_pb2.ExecuteResponse()
         if response is not None:
-            answered.MergeFromString(response.SerializeToString())  # it may be ready.Ready
+            # The response may be pre-serialized.
+            answered.MergeFromString(response.SerializeToString())
         answers = iter(answered.results)
         whole = batch_pb2.ExecuteResponse()
         for one in allowed:
@@ -206,7 +219,7 @@ def _narrowed_items(request: batch_pb2.ExecuteRequest, accounts: Accounts) -> Na
 def _allowed(item: batch_pb2.BatchItem, accounts: Accounts) -> bool:
     field = item.WhichOneof("request")
     if field is None:
-        return True  # and answered as what it is: no request
+        return True  # The handler reports the empty item as an error.
     inner = getattr(item, field)
     if isinstance(inner, delivery_pb2.DeliverMessagesRequest):
         return all(

@@ -1,8 +1,8 @@
-"""The audit log: one line of JSON for each `access.Decision`.
+"""The audit log, which has one JSON line for each audited call.
 
-Append-only: a file is only ever opened for appending, and moved aside by log rotation (it is
-opened anew when it is gone). A flood of refusals must not fill the disk: beyond REFUSALS_PER_S they
-are counted, and the next line has the number of those left out. Actions are never left out.
+The file is opened in append mode for each line, so log rotation can move it at any time. To keep a
+flood of denied calls from filling the disk, denials beyond DENIALS_PER_S are only counted, and the
+next line reports how many were omitted. Allowed calls are never omitted.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ log = logging.getLogger(__name__)
 
 
 class AuditLog:
-    """Where a process records decisions; path None: among its log lines.
+    """Writes audit entries to a file, or to the process log if `path` is None.
 
-    now_s: a monotonic clock.
+    `now_s` is a monotonic clock for the rate limit on denials.
     """
 
     def __init__(self, path: Path | None, *, now_s: Callable[[], float] = time.monotonic) -> None:
         self._path, self._now_s = path, now_s
         self._left = float(REFUSALS_PER_S)
         self._filled_s = now_s()
-        self.left_out = 0  # refusals since the last line
+        self.left_out = 0  # This counts the denials that were omitted since the last line.
 
     def record(self, decision: Decision) -> None:
-        """Append it. A disk that does not take it is logged: the call does not fail for that."""
+        """Append an entry to the audit log. A write error is logged and does not fail the call."""
         if decision.refused and not self._room():
             self.left_out += 1
             return
@@ -55,7 +55,7 @@ class AuditLog:
         try:
             self._append(json.dumps(line) + "\n")
         except OSError as error:
-            log.error("the audit log takes no line: %s", error.strerror)  # noqa: TRY400 - no bug
+            log.error("cannot write to the audit log: %s", error.strerror)  # noqa: TRY400 - no bug
 
     def _append(self, line: str) -> None:
         assert self._path is not None

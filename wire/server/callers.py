@@ -1,10 +1,9 @@
-"""Limits of callers: all together (Admission), and each alone.
+"""Admission control for a whole server, and rate limits for each caller.
 
-Each caller has so many calls, recipients and bytes a second (token buckets), and so much open at
-once. One that takes more is refused with a time to come back after, and the others are served.
-
-A caller is a certificate's role and name. Nodes and routers have no share: they carry what others
-ask for, which was counted where it came in.
+Each caller has token buckets for calls, recipients and bytes per second, and a limit on concurrent
+calls. A caller that exceeds a limit is rejected with a retry delay, while other callers are still
+served. A caller is identified by the role and name in its certificate. Nodes and routers are
+exempt, because they forward requests that were already counted where they entered the cluster.
 """
 
 from __future__ import annotations
@@ -19,26 +18,28 @@ from dataclasses import dataclass, field
 from mailraft.wire import errors
 from mailraft.wire.server.access import Principal, Role
 
-# A bucket holds what comes in so many seconds: bursts pass, and what goes on is bounded.
+# A bucket holds this many seconds of its rate, so that bursts pass but sustained load is limited.
 BURST_S = 2.0
-# Requests that are served now: of all callers, and of one. What waits in gRPC is bounded by its
-# windows, and by how many messages of one caller are received at a time.
+# These limit the bytes of the requests in progress, for all callers and for one caller. Data that
+# is buffered in gRPC is bounded by its flow control windows and by the limit on concurrent
+# receives.
 HELD_BYTES_MAX = 512 * 1024 * 1024
 HELD_BYTES_OF_ONE_MAX = HELD_BYTES_MAX // 2
-RECEIVED_AT_ONCE_MAX = 16  # gRPC holds each twice for a moment: 128 MiB
+RECEIVED_AT_ONCE_MAX = 16  # gRPC briefly holds each request twice, which makes 128 MiB.
 CALLERS_KEPT = 1_024
-# When to come back: the later, the more are refused. With n callers that come back when asked to,
-# there are about 10 * sqrt(n) refusals a second: they cost little, however many callers there are.
+# The retry delay grows with the rejection rate. If n callers respect it, there are about 10 *
+# sqrt(n) rejections per second, so rejections stay cheap for any number of callers.
 RETRY_AFTER_MIN_MS, RETRY_AFTER_MAX_MS = 100, 5_000
 _MS_PER_REFUSAL_A_SECOND = 10
 _RATE_OVER_S = 2.0
 
 
 class Admission:
-    """At most so many calls of the API, and so many streams, which stay open, at once.
+    """Limits the number of concurrent API calls and open streams of a server.
 
-    A server that takes everything serves nothing in time: what it works on is what its callers have
-    given up already. Refusing costs a small part of serving. now: a monotonic clock, in seconds.
+    A server that accepts every call completes none in time, because it works on calls whose callers
+    have already timed out. Rejecting a call is much cheaper than serving it. `now` is a monotonic
+    clock in seconds.
     """
 
     def __init__(
@@ -47,15 +48,15 @@ class Admission:
         self.calls = self.streams = self.refused = 0
         self._calls_max, self._streams_max = calls_max, streams_max
         self._now = now
-        self._lately = 0.0  # refusals, those that are longer ago counting less
+        self._lately = 0.0  # This is an exponentially decaying count of rejections.
         self._refused_s = float("-inf")
 
     def enter(self, *, streaming: bool) -> None:
-        """One more, until leave(). Raises OverloadedError."""
+        """Count a call or stream as open until `leave()`. Raise OverloadedError at the limit."""
         full = self.streams >= self._streams_max if streaming else self.calls >= self._calls_max
         if full:
             raise errors.OverloadedError(
-                f"{self.calls} calls and {self.streams} streams are open",
+                f"the server is overloaded: {self.calls} calls and {self.streams} streams are open",
                 retry_after_ms=self.retry_after_ms(),
             )
         self.streams += streaming
@@ -66,7 +67,10 @@ class Admission:
         self.calls -= not streaming
 
     def retry_after_ms(self) -> int:
-        """One more is refused: when it shall come back. Spread, so that not all come at once."""
+        """Record a rejection, and return a retry delay that grows with the rejection rate.
+
+        The delay has random jitter, so that rejected callers do not all retry at the same time.
+        """
         now_s = self._now()
         self._lately = 1.0 + self._lately * math.exp((self._refused_s - now_s) / _RATE_OVER_S)
         self._refused_s = now_s
@@ -78,7 +82,9 @@ class Admission:
 
 @dataclass(frozen=True, slots=True)
 class CallerLimits:
-    """Of each caller at each process; see ProcessSettings."""
+    """The rate and concurrency limits that a process applies to each caller; see
+    ProcessSettings.
+    """
 
     calls_per_s: int = 20_000
     recipients_per_s: int = 100_000
@@ -89,7 +95,7 @@ class CallerLimits:
 
 @dataclass(slots=True)
 class Bucket:
-    """Tokens that come at a rate. One may take more than there are, and waits that much longer."""
+    """A token bucket whose level may become negative, which lengthens the next wait."""
 
     per_s: float
     level: float = field(init=False)
@@ -99,14 +105,16 @@ class Bucket:
         self.level = self.per_s * BURST_S
 
     def wait_s(self, now_s: float) -> float:
-        """Until something may be taken; 0: now."""
+        """Refill the bucket, and return the seconds until it has tokens, or 0 if it has some
+        now.
+        """
         gained = (now_s - self._at_s) * self.per_s
         self.level, self._at_s = min(self.per_s * BURST_S, self.level + gained), now_s
         return 0.0 if self.level > 0 else (1.0 - self.level) / self.per_s
 
 
 class Share:
-    """What one caller has open, and may still take."""
+    """The open calls, buffered bytes and token buckets of one caller."""
 
     def __init__(self, limits: CallerLimits) -> None:
         self.calls = self.streams = self.held_bytes = 0
@@ -123,7 +131,7 @@ class Share:
 
 
 class Open:
-    """A call that is open, and the request that it holds in memory."""
+    """Accounts for one open call and the memory that its request occupies."""
 
     __slots__ = ("_admission", "_callers", "_held_bytes", "_share", "_streaming")
 
@@ -135,13 +143,14 @@ class Open:
         self._held_bytes = 0
 
     def hold(self, size_bytes: int) -> None:
-        """Until it is closed. Raises OverloadedError."""
+        """Reserve memory for a request until `close()`. Raise OverloadedError at the limit."""
         callers, share = self._callers, self._share
         own_bytes = 0 if share is None else share.held_bytes
         full = callers.held_bytes + size_bytes > HELD_BYTES_MAX
         if full or own_bytes + size_bytes > HELD_BYTES_OF_ONE_MAX:
             raise errors.OverloadedError(
-                f"requests of {callers.held_bytes} bytes are served", retry_after_ms=_later_ms(0)
+                f"the server is overloaded: {callers.held_bytes} request bytes are in progress",
+                retry_after_ms=_later_ms(0),
             )
         self._held_bytes += size_bytes
         callers.held_bytes += size_bytes
@@ -149,7 +158,7 @@ class Open:
             share.held_bytes += size_bytes
 
     def close(self) -> None:
-        """Once."""
+        """Release the call's concurrency slot and its reserved memory. Call this exactly once."""
         if self._admission is not None:
             self._admission.leave(streaming=self._streaming)
         self._callers.held_bytes -= self._held_bytes
@@ -160,7 +169,7 @@ class Open:
 
 
 class Callers:
-    """The shares of all callers of a process. now: a monotonic clock, in seconds."""
+    """Enforces the per-caller limits of a process. `now` is a monotonic clock in seconds."""
 
     def __init__(self, limits: CallerLimits, *, now: Callable[[], float] = time.monotonic) -> None:
         self._limits, self._now = limits, now
@@ -168,7 +177,10 @@ class Callers:
         self.held_bytes = 0
 
     def share(self, caller: Principal | None) -> Share | None:
-        """None: it is not limited (plain text knows no callers)."""
+        """Return the usage record of a caller, or None if it is exempt from limits.
+
+        Nodes, routers and callers on plaintext connections are exempt.
+        """
         if caller is None or caller.role in (Role.NODE, Role.ROUTER):
             return None
         name = str(caller)
@@ -182,7 +194,10 @@ class Callers:
     def open(
         self, share: Share | None, admission: Admission | None = None, *, streaming: bool
     ) -> Open:
-        """One more call, until it is closed. Raises OverloadedError, RateLimitedError."""
+        """Admit a call, and return the object to close when the call ends.
+
+        Raises OverloadedError at a concurrency limit, and RateLimitedError at the call rate limit.
+        """
         if share is not None:
             count, most = (
                 (share.streams, self._limits.streams_max)
@@ -192,7 +207,8 @@ class Callers:
             if count >= most:
                 what = "streams" if streaming else "calls"
                 raise errors.OverloadedError(
-                    f"this caller has {count} {what} open", retry_after_ms=_later_ms(0)
+                    f"concurrency limit reached: this caller has {count} {what} open",
+                    retry_after_ms=_later_ms(0),
                 )
             self.take(share, "calls", 1)
         if admission is not None:
@@ -203,21 +219,24 @@ class Callers:
         return Open(self, share, admission, streaming)
 
     def take(self, share: Share | None, what: str, amount: int) -> None:
-        """Raises RateLimitedError when there is nothing to take from."""
+        """Take tokens from one of a caller's buckets. Raise RateLimitedError if it is empty."""
         if share is None or not amount:
             return
         bucket = share.rates[what]
         wait_s = bucket.wait_s(self._now())
         if wait_s > 0:
             raise errors.RateLimitedError(
-                f"this caller sends too many {what}: {bucket.per_s:.0f} a second are served",
+                f"rate limit exceeded: this caller may send {bucket.per_s:.0f} {what} per second",
                 metadata={"limit": f"caller_{what}_per_s"},
                 retry_after_ms=_later_ms(wait_s),
             )
         bucket.level -= amount
 
     def pause_s(self, share: Share | None, size_bytes: int) -> float:
-        """Take bytes of a stream, which is not refused but waits so long for its next."""
+        """Charge a stream's bytes to its caller, and return how long to pause before the next read.
+
+        A stream that exceeds the byte rate is slowed down instead of being rejected.
+        """
         if share is None:
             return 0.0
         bucket = share.rates["bytes"]
@@ -227,6 +246,6 @@ class Callers:
 
 
 def _later_ms(wait_s: float) -> int:
-    """Spread, so that not all come back at once."""
+    """Return a retry delay for a given wait, with jitter so that callers do not retry together."""
     least_ms = min(max(wait_s * 1000, RETRY_AFTER_MIN_MS), RETRY_AFTER_MAX_MS)
     return round(least_ms * random.uniform(1.0, 2.0))

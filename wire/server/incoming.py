@@ -1,4 +1,4 @@
-"""Receives requests as bytes, within limits of size and time."""
+"""Receives serialized requests from gRPC, and enforces limits on their size and duration."""
 
 from __future__ import annotations
 
@@ -11,19 +11,24 @@ from typing import Any
 from mailraft.wire import errors
 from mailraft.wire.server.callers import Callers, Share
 
-# A request comes whole within this, or not at all.
+# A unary request must arrive completely within this time.
 RECEIVE_S = 30.0
-# An upload that we waited for so long in all must have brought so much.
+# After the server has waited this long in total for an upload, the minimum rate applies.
 UPLOAD_SLOW_S = 30.0
 UPLOAD_BYTES_PER_S_MIN = 32 * 1024
-# A caller that sends too much waits at most so long for the next message of its stream to be taken.
+# This is the longest pause between two reads from a stream that exceeds its byte rate.
 PAUSE_MAX_S = 5.0
-QUIET_S = 0.1  # nothing for so long: the caller has ended, or is not writing now
-DRAIN_MAX_S = 2.0  # a caller who goes on and on gets the broken write
+QUIET_S = 0.1  # After this long without data, the caller is not in the middle of a write.
+# A caller that keeps sending for longer sees a failed write instead of the error.
+DRAIN_MAX_S = 2.0
 
 
 async def received(context: Any, share: Share | None, bytes_max: int | None) -> bytes:
-    """The one message of a call. Raises DeadlineExceededError, BadFieldError, LimitReachedError."""
+    """Read the single serialized request of a call.
+
+    Raises DeadlineExceededError if it arrives too slowly, BadFieldError if there is none, and
+    LimitReachedError if it is too large.
+    """
     try:
         async with asyncio.timeout(RECEIVE_S):
             if share is None:
@@ -33,7 +38,7 @@ async def received(context: Any, share: Share | None, bytes_max: int | None) -> 
                     raw = await context.read()
     except TimeoutError:
         raise errors.DeadlineExceededError(
-            f"the request did not come within {RECEIVE_S:.0f} s"
+            f"the request was not received within {RECEIVE_S:.0f} s"
         ) from None
     if not isinstance(raw, bytes):
         raise errors.BadFieldError("the call ended without a request")
@@ -44,18 +49,19 @@ async def received(context: Any, share: Share | None, bytes_max: int | None) -> 
 def _check_size(raw: bytes, bytes_max: int | None) -> None:
     if bytes_max is not None and len(raw) > bytes_max:
         raise errors.LimitReachedError(
-            f"a message of {len(raw)} bytes, at most {bytes_max} are taken",
+            f"the request has {len(raw)} bytes, but the limit is {bytes_max}",
             metadata={"limit": "message_bytes", "max": str(bytes_max)},
         )
 
 
 class Incoming:
-    """The messages of a caller's stream.
+    """An async iterator over the parsed requests of a client stream, with size and rate limits.
 
-    Raises, besides what reading does, BadFieldError, LimitReachedError and DeadlineExceededError.
+    In addition to gRPC's errors, iteration can raise BadFieldError, LimitReachedError and
+    DeadlineExceededError.
     """
 
-    is_upload = False  # it must bring UPLOAD_BYTES_PER_S_MIN
+    is_upload = False  # An upload must sustain UPLOAD_BYTES_PER_S_MIN.
 
     def __init__(
         self,
@@ -80,7 +86,8 @@ class Incoming:
         try:
             raw = await self._next()
         except asyncio.CancelledError:
-            self._ended = True  # gRPC still waits for it: no other read may begin
+            # The cancelled read is still pending in gRPC, so no other may start.
+            self._ended = True
             raise
         if not isinstance(raw, bytes):
             self._ended = True
@@ -99,7 +106,7 @@ class Incoming:
             due_bytes = UPLOAD_BYTES_PER_S_MIN * (self._waited_s - UPLOAD_SLOW_S)
             if self.is_upload and self._bytes < due_bytes:
                 raise errors.DeadlineExceededError(
-                    f"less than {UPLOAD_BYTES_PER_S_MIN} bytes a second came"
+                    f"the upload is too slow: less than {UPLOAD_BYTES_PER_S_MIN} bytes per second"
                 )
             pause_s = self._callers.pause_s(self._share, len(raw))
             if pause_s:
@@ -108,18 +115,20 @@ class Incoming:
 
 
 async def unparsed(context: Any) -> AsyncIterator[bytes]:
-    """The messages of a call that is refused."""
+    """Yield the serialized requests of a call without parsing them, so that they can be
+    discarded.
+    """
     while isinstance(raw := await context.read(), bytes):
         yield raw
 
 
 async def drain(requests: AsyncIterator[Any]) -> None:
-    """Take the rest of a stream that is refused, until it ends, is quiet, or its time is over.
+    """Discard the rest of a rejected stream until it ends, goes idle or exceeds a time limit.
 
-    A stream that ends while its caller is in the middle of a write shows that caller a broken write
-    (in grpc.aio INTERNAL, without any detail) in place of the refusal. Never raises.
+    If a stream ends while the client is writing, the client sees a failed write (in grpc.aio,
+    INTERNAL without details) instead of the real error. This function never raises.
     """
-    with suppress(Exception):  # the end, the time, or a stream that broke: nothing is left to take
+    with suppress(Exception):  # The stream ended, timed out or failed, so nothing is left to read.
         async with asyncio.timeout(DRAIN_MAX_S):
             while True:
                 async with asyncio.timeout(QUIET_S):

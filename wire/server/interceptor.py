@@ -1,11 +1,12 @@
-"""The interceptor of every port: who calls, what they may, how much; and what became of the call.
+"""The gRPC interceptor that authenticates, authorizes, rate-limits and measures every call.
 
-It receives requests itself, as bytes (to gRPC each call is a stream of messages), so that what a
-caller may not do costs it more than us: nothing is parsed for a role that may not call, or beyond
-what it may send, and no caller can hold a call open by sending a byte a minute.
+The interceptor reads requests itself as bytes, by registering every method with gRPC as
+client-streaming. A forbidden call therefore costs the server little: nothing is parsed for a role
+that may not call the method or for a request above the size limit, and a caller cannot hold a call
+open by sending very slowly.
 
-Errors of handlers become the status of the call. Any other exception is a bug: its caller gets the
-number of the incident, the log its place.
+An API error from a handler becomes the status of the call. Any other exception is a bug: the caller
+receives an incident ID, and the log receives the traceback.
 """
 
 from __future__ import annotations
@@ -36,21 +37,21 @@ else:
 
 _API = "/mailraft.v1."
 _REQUEST_MAX_BYTES = limits.RPC_MAX_BYTES + MESSAGE_ROOM_BYTES
-# How a call ends that was refused, or whose caller went away.
+# These exceptions end a call that was aborted or that the caller cancelled.
 _EXPECTED = (grpc.aio.BaseError, asyncio.CancelledError, GeneratorExit)
 
-Handler = Any  # grpc.RpcMethodHandler, generic only in its stubs
+Handler = Any  # This is grpc.RpcMethodHandler, which is generic only in its type stubs.
 Watcher = Callable[[ServedCall], None]
 Restored = Callable[[Any], Any]
 
 
 class Interceptor(_Interceptor):
-    """Lets through what the table of roles, the accounts of the certificate and the limits of its
-    caller and of the server allow.
+    """Admits the calls that the access table, the certificate's accounts and the rate limits allow.
 
-    record: gets what the audit log holds. ended: get every call at its end,
-    refused ones too; stream_began: get streams also when they begin. All are quick and do not
-    raise. admission: None: without a bound.
+    `record` receives the entries for the audit log. The `on_call_end` observers receive every call
+    when it ends, including rejected calls, and the `on_stream_start` observers receive each stream
+    when it starts. These callbacks must be fast and must not raise. If `admission` is None, the
+    server has no overall concurrency limit.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class Interceptor(_Interceptor):
         super().__init__()
         self.record, self.callers, self.admission = record, callers, admission
         self._ended, self._stream_began = tuple(ended), tuple(stream_began)
-        self._made: dict[str, _Method] = {}  # by path
+        self._made: dict[str, _Method] = {}  # The key is the gRPC path.
 
     async def intercept_service(
         self,
@@ -77,12 +78,12 @@ class Interceptor(_Interceptor):
         if made is None:
             handler = await continuation(handler_call_details)
             if handler is None:
-                return None  # nothing is served by this name
+                return None  # The server has no such method.
             made = self._made[path] = _Method(self, path, handler)
         return made.handler
 
     async def carry(self, call: tunnel.Carried, handler: Handler) -> bytes:
-        """The serialized response to a call in a tunnel. Aborts it as any other."""
+        """Serve one call from a tunnel like any other call, and return its serialized response."""
         made = self._made.get(call.method)
         if made is None:
             made = self._made[call.method] = _Method(self, call.method, handler)
@@ -90,20 +91,20 @@ class Interceptor(_Interceptor):
         return response
 
     def begin(self, call: ServedCall) -> None:
-        """A call that may go on."""
+        """Make an admitted call the current call, and notify the observers if it is a stream."""
         begin(call)
         if call.streaming:
             for watcher in self._stream_began:
                 watcher(call)
 
     def end(self, call: ServedCall) -> None:
-        """A call is over, or was refused."""
+        """Notify the observers that a call has ended or was rejected."""
         for watcher in self._ended:
             watcher(call)
 
 
 class _Method:
-    """One method as it is served: what its calls have in common is looked up once."""
+    """Wraps the handler of one gRPC method, with the per-method decisions computed once."""
 
     def __init__(self, server: Interceptor, path: str, handler: Handler) -> None:
         self._server, self._path = server, path
@@ -119,7 +120,7 @@ class _Method:
         self._streaming = handler.request_streaming or handler.response_streaming
         self._uploads = handler.request_streaming and not handler.response_streaming
         self._operates = access.TABLE.get(path) == access.OPERATE
-        # Calls between nodes, health and reflection are always admitted.
+        # Admission control does not apply to calls between nodes, health checks and reflection.
         self._admission = server.admission if path.startswith(_API) else None
         make = (
             grpc.stream_stream_rpc_method_handler
@@ -185,8 +186,10 @@ class _Method:
         await errors.abort(context, failed)
 
     async def _admitted(self, context: Any) -> tuple[Open, Any, Restored | None]:
-        """What is to be closed at the end of a call, its request, and what completes the response
-        to a caller who may have only parts of it. Aborts a call that may not go on.
+        """Authorize and admit a call and read its request, or abort the call if it is rejected.
+
+        Returns the accounting object to close when the call ends, the request, and an optional
+        function that adds the errors for denied items to the response.
         """
         caller, opened, raw, request = None, None, b"", None
         callers = self._server.callers
@@ -198,7 +201,7 @@ class _Method:
             if self._operates:
                 self._server.record(Decision(self._path, caller, context.peer()))
             share = callers.share(shown)
-            # gRPC's own limit is that of nodes, which send each other more.
+            # gRPC's own size limit is set for nodes, which send each other larger messages.
             of_node = shown is not None and shown.role is Role.NODE
             bytes_max = None if of_node else _REQUEST_MAX_BYTES
             opened = callers.open(share, self._admission, streaming=self._streaming)
@@ -218,7 +221,7 @@ class _Method:
             for path in audited:
                 self._server.record(Decision(path, caller, context.peer()))
         except errors.MailraftError as error:
-            raw, request = b"", None  # the exception of abort holds this frame for a while
+            raw, request = b"", None  # The exception that abort raises keeps this frame alive.
             self._server.end(ServedCall(self._name, code=error.code.name))
             if isinstance(error, errors.PermissionDeniedError | errors.UnauthenticatedError):
                 refused = Decision(self._path, caller, context.peer(), error.message)
@@ -235,9 +238,11 @@ class _Method:
         return opened, request, restored
 
     def _requests(self, context: Any, share: Share | None, bytes_max: int | None) -> Any:
-        """What the handler of a stream of requests gets."""
+        """Create the request iterator that is passed to the handler of a client-streaming
+        method.
+        """
         callers = self._server.callers
-        if self._path == tunnel.PATH:  # its bytes are taken from the share call by call
+        if self._path == tunnel.PATH:  # The bytes of a tunnel are charged separately for each call.
             calls = Incoming(self._parsed, context, callers, None, bytes_max)
             return tunnel.Admitted(calls, self._server.carry)
         requests = Incoming(self._parsed, context, callers, share, bytes_max)
@@ -245,24 +250,27 @@ class _Method:
         return requests
 
     def _parsed(self, raw: bytes) -> Any:
-        """Raises BadFieldError. A handler that parses nothing (it refuses) gets the bytes."""
+        """Parse a request, or raise BadFieldError.
+
+        A handler without a parser receives the bytes.
+        """
         if self._deserialize is None:
             return raw
         try:
             return self._deserialize(raw)
         except (DecodeError, ValueError):
-            raise errors.BadFieldError(f"not a request of {self._path}") from None
+            raise errors.BadFieldError(f"cannot parse the request for {self._path}") from None
 
     def _narrowed(self, request: Any, caller: Principal, context: Any) -> tuple[Any, Restored]:
         asked = narrowed(self._path, request, caller.accounts)
         if asked.refused:
-            why = f"{asked.refused} parts are about accounts that the certificate is not for"
+            why = f"denied {asked.refused} items for accounts that the certificate does not allow"
             self._server.record(Decision(self._path, caller, context.peer(), why))
         return asked.request, asked.restored
 
 
 def _take_parts(callers: Callers, share: Share | None, request: Any) -> None:
-    """Raises RateLimitedError. A call that carries many counts as many."""
+    """Charge each recipient or batch item to the caller's rate limits. Raise RateLimitedError."""
     if share is None:
         return
     if isinstance(request, delivery_pb2.DeliverMessagesRequest):

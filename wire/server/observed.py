@@ -1,7 +1,8 @@
-"""What metrics and logs know of a call: level, duration, result, and what it waited for.
+"""Collects the statistics of each call for metrics and logs: level, duration, result and waits.
 
-The interceptor begins a ServedCall for each call. Code that makes it wait reports that
-(`waited("flush", 0.2)`), and at its end the interceptor hands it to metrics and slow log.
+The interceptor creates a ServedCall for each call. Code that makes the call wait reports that with
+`record_wait("flush", 0.2)`. When the call ends, the interceptor passes the ServedCall to the
+metrics and the slow log.
 """
 
 from __future__ import annotations
@@ -32,16 +33,20 @@ REQUEST_ID_BYTES = 16
 
 @dataclass(slots=True)
 class ServedCall:
-    """`waits`: seconds by what was waited for; of parts that ran beside each other the longest."""
+    """The statistics of one call that a server handles.
 
-    method: str  # MessageService/GetMessage
-    request: Any = None  # None: of a stream
+    `waits` maps each wait reason to seconds. For work that ran concurrently, it holds the longest
+    wait.
+    """
+
+    method: str  # An example is MessageService/GetMessage.
+    request: Any = None  # This is None for a stream.
     level: str = "none"
     streaming: bool = False
     code: str = "OK"
     took_s: float = 0.0
     waits: dict[str, float] = field(default_factory=dict)
-    # Parts that have an answer of their own: how many, by kind, level and code.
+    # This counts the items that have their own result, by kind, level and status code.
     items: Counter[tuple[str, str, str]] = field(default_factory=Counter)
     shard: int | None = None
     trace_id: str = ""
@@ -49,8 +54,9 @@ class ServedCall:
 
     @property
     def request_id(self) -> str:
-        """What its caller would repeat it by, in hex; of many deliveries the first one's. No more
-        of it than a valid one has: logs hold it.
+        """The call's request_id in hexadecimal, or that of its first delivery.
+
+        The value is written to logs, so it is truncated to the length of a valid ID.
         """
         request = self.request
         for delivery in getattr(request, "deliveries", ())[:1]:
@@ -60,8 +66,9 @@ class ServedCall:
 
     @property
     def account_id(self) -> str:
-        """Whose mail it is about, if it names one account, and one that can be. May be an address:
-        for no log as it is (see pseudonym()).
+        """The account ID of the request, or "" if it has none or the ID is too long.
+
+        The ID may be an email address, so it must be pseudonymized before it is logged.
         """
         found: str = getattr(self.request, "account_id", "")
         return found if len(found) <= limits.ACCOUNT_ID_MAX_BYTES else ""
@@ -70,7 +77,9 @@ class ServedCall:
         self.waits[reason] = max(wait_s, self.waits.get(reason, 0.0))
 
     def committed(self, shard: int, waits: dict[str, float]) -> None:
-        """What the stages of one entry took; those of the slowest entry of a call count."""
+        """Record the stage timings of a committed log entry, if it is the call's slowest entry so
+        far.
+        """
         total_s = sum(waits.values())
         if total_s >= self._longest_s:
             self._longest_s, self.shard = total_s, shard
@@ -78,7 +87,7 @@ class ServedCall:
 
 
 def pseudonym(account_id: str, key: bytes) -> str:
-    """What stands for an account in logs: the same in all that have the key, nothing without it."""
+    """Return a keyed hash that identifies an account in logs without revealing its ID."""
     return hmac.digest(key, account_id.encode(), "sha256").hex()[:16]
 
 
@@ -86,17 +95,17 @@ _current: ContextVar[ServedCall | None] = ContextVar("mailraft_served_call", def
 
 
 def begin(call: ServedCall) -> None:
-    """What runs here from now on belongs to this call."""
-    _current.set(call)  # gRPC runs each call in a task of its own: nothing to put back
+    """Make a call the current call of the running task."""
+    _current.set(call)  # gRPC runs each call in its own task, so no reset is needed.
 
 
 def current() -> ServedCall | None:
-    """The call that is being served here, if any."""
+    """Return the call that the running task is serving, or None."""
     return _current.get()
 
 
 def waited(reason: str, wait_s: float) -> None:
-    """The call that is being served waited for something."""
+    """Record that the current call, if there is one, waited `wait_s` seconds for `reason`."""
     call = _current.get()
     if call is not None:
         call.waited(reason, wait_s)
@@ -104,7 +113,7 @@ def waited(reason: str, wait_s: float) -> None:
 
 @contextmanager
 def waiting(reason: str, now: Callable[[], float]) -> Iterator[None]:
-    """Around a wait, by any clock."""
+    """Measure a block with the given clock, and record it as a wait of the current call."""
     began_s = now()
     try:
         yield
@@ -113,32 +122,38 @@ def waiting(reason: str, now: Callable[[], float]) -> Iterator[None]:
 
 
 def answered(kind: str, level: str, code: int, count: int = 1) -> None:
-    """Parts of the call that is being served have their own answer: a gRPC code by its number."""
+    """Count the results of items within the current call. `code` is a numeric gRPC status code."""
     call = _current.get()
     if call is not None:
         call.items[kind, level, _CODES.get(code, "UNKNOWN")] += count
 
 
 def to_error(error: BaseException, what: str) -> errors.MailraftError:
-    """The same if it is an error of the API. Anything else is a bug: it is logged, and its caller
-    gets the number of the incident.
+    """Return an API error unchanged, and convert any other exception to an InternalError.
 
-    Where it happened is logged, without the exception's text: that may quote what is in a mail.
+    An unexpected exception is logged with an incident ID, which the caller also receives. The log
+    has the traceback but not the exception's text, which may quote the content of a message.
     """
     if isinstance(error, errors.MailraftError):
         return error
-    if isinstance(error, NotImplementedError):  # of generated code: the method has no handler
-        return errors.UnimplementedError(f"{what} is not served here")
+    # Generated servicers raise this for a missing handler.
+    if isinstance(error, NotImplementedError):
+        return errors.UnimplementedError(f"this server does not implement {what}")
     incident = secrets.token_hex(8)
     where = "".join(traceback.format_tb(error.__traceback__))
     log.error("incident %s: %s failed with %s\n%s", incident, what, type(error).__name__, where)
     return errors.InternalError(
-        f"a bug of mailraft; incident {incident} in the log", metadata={"incident": incident}
+        f"internal server error; see incident {incident} in the server's log",
+        metadata={"incident": incident},
     )
 
 
 def level_of(request: Any) -> str:
-    """What a request asks for, in lower case; default: it leaves that to the cluster."""
+    """Return the consistency or acknowledgement level of a request as a lower-case metric label.
+
+    The label is "default" if the request leaves the level to the cluster, and "none" if the request
+    has no options.
+    """
     options = getattr(request, "read_options", None)
     if options is not None:
         return _level(common_pb2.Consistency, "CONSISTENCY_", options.consistency)
@@ -148,19 +163,19 @@ def level_of(request: Any) -> str:
     return "none"
 
 
-@functools.lru_cache(maxsize=64)  # for every part of every batch
+@functools.lru_cache(maxsize=64)  # This function runs for every item of every batch.
 def _level(kind: Any, prefix: str, number: int) -> str:
     if not number:
         return "default"
     try:
         name: str = kind.Name(number)
-    except ValueError:  # a number without a name
+    except ValueError:  # The enum has no value with this number.
         return "unknown"
     return name.removeprefix(prefix).lower()
 
 
 def code_of(error: BaseException, context: Any) -> str:
-    """The status of a call that was aborted, or whose caller went away."""
+    """Return the name of the status code of a call that was aborted or cancelled."""
     if isinstance(error, asyncio.CancelledError | GeneratorExit):
         return "CANCELLED"
     code = context.code()

@@ -1,7 +1,7 @@
-"""Responses that are already serialized, in whole or in parts.
+"""Responses that are assembled from already serialized pieces.
 
-Fields of a message may come in any order, and one message behind another is both of them together
-(protobuf, Encoding), so a response is put together from pieces by joining them.
+Protobuf allows fields in any order, and parses concatenated messages as their merge, so a response
+can be built by joining serialized pieces.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from mailraft.wire.varints import varint
 
-_WITH_LENGTH = 2  # the wire type of messages and bytes
+_WITH_LENGTH = 2  # This is the wire type of length-delimited fields.
 
 
 class Ready:
-    """A response of a kind that its maker knows. To be written it is taken for a message."""
+    """A serialized response that a handler can return in place of a protobuf message."""
 
     __slots__ = ("_data",)
 
@@ -28,6 +28,6 @@ class Ready:
 
 
 def tag(field: FieldDescriptor) -> bytes:
-    """What a field begins with that holds a message."""
-    assert field.message_type is not None, f"{field.full_name} is no message"
+    """Return the encoded protobuf tag that starts a field of message type."""
+    assert field.message_type is not None, f"{field.full_name} is not a message field"
     return varint(field.number << 3 | _WITH_LENGTH)

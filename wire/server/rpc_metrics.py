@@ -1,7 +1,9 @@
-"""Prometheus metrics of calls. For processes only: it needs the extra mailraft[router].
+"""Prometheus metrics of gRPC calls.
 
-Labels are bounded: `method` and `item` by the methods that are served, `level` and `code` by the
-contract, `reason` by what the code of this tree waits for.
+This module needs the extra mailraft[router].
+
+All labels have bounded cardinality: `method` and `item` are limited to the methods that are served,
+`level` and `code` to the values of the API, and `reason` to the wait reasons in this codebase.
 """
 
 from __future__ import annotations
@@ -12,52 +14,55 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from mailraft.wire.server.observed import ServedCall
 
-# From a read in memory to the longest deadline there is.
+# The buckets range from an in-memory read to the longest allowed deadline.
 CALL_BUCKETS_S = (
     *(0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 60.0),
 )
 
 
 class RpcMetrics:
-    """A watcher of interceptor.Interceptor."""
+    """Updates the Prometheus metrics for each call that the Interceptor reports."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         seconds = Histogram(
             "mailraft_rpc_seconds",
-            "Time of one unary call, by method and the level that it asks for (default: it leaves "
-            "that to the cluster; none: it has none). Its count is the rate of calls.",
+            "Duration of unary calls, by method and requested consistency or "
+            "acknowledgement level (default: the cluster's default level; none: the request "
+            "has no level). The count gives the call rate.",
             ("method", "level"),
             buckets=CALL_BUCKETS_S,
             registry=registry,
         )
         errors = Counter(
             "mailraft_rpc_errors_total",
-            "Calls that ended with another status than OK, by gRPC's name of it.",
+            "Calls that ended with a status other than OK, by gRPC status code.",
             ("method", "level", "code"),
             registry=registry,
         )
         waits = Counter(
             "mailraft_rpc_wait_seconds_total",
-            "What calls waited for: queue (for a turn), flush (of this disk), replication (for a "
-            "majority), apply, level (for replicas beyond a majority), read index.",
+            "Time that calls spent waiting, by reason: queue (before being proposed), flush "
+            "(local disk), replication (majority of replicas), apply, level (replicas "
+            "beyond a majority) and read index.",
             ("reason",),
             registry=registry,
         )
         items = Counter(
             "mailraft_rpc_items_total",
-            "Parts of calls that have an answer of their own: reads of a batch by method, and "
-            "recipients of deliveries (recipient), by level and code.",
+            "Items within calls that have their own result, by level and status code. The "
+            "item is the method of a batch item, or recipient for a recipient of a delivery.",
             ("item", "level", "code"),
             registry=registry,
         )
         streams = Gauge(
             "mailraft_rpc_streams_open",
-            "Streaming calls that are open.",
+            "Number of open streaming calls.",
             ("method",),
             registry=registry,
         )
 
-        # Kept by labels, of which there are few: to look one up takes longer than to count.
+        # The labelled series are cached, because there are few and a lookup costs more than an
+        # update.
         self._seconds, self._errors = cache(seconds.labels), cache(errors.labels)
         self._waits, self._items = cache(waits.labels), cache(items.labels)
         self._streams = cache(streams.labels)

@@ -1,8 +1,8 @@
-"""The slow log: a line for each call that took too long, with the reason why.
+"""The slow log, which has a line for each call that exceeds a duration threshold.
 
-The lines are part of the process' log (`mailraft slow-log` reads them out of it): the call, what it
-waited for in milliseconds, and the reason, which is the longest of those waits, unless the event
-loop itself was held up (stall) or the time went elsewhere (`rest`).
+The lines are part of the process log, from which `mailraft slow-log` extracts them. Each has the
+call, its waits in milliseconds, and a reason. The reason is the longest wait, unless the event loop
+was stalled ("stall") or most of the time was not spent in a measured wait.
 """
 
 from __future__ import annotations
@@ -15,15 +15,19 @@ from mailraft.wire.server.observed import ServedCall
 
 EVENT = "slow call"
 STALL, APPLY = "stall", "apply"
-# Lines a second; calls past it are only counted, in the next line.
+# Slow calls beyond this rate are only counted, and the next line reports their number.
 LINES_PER_S_MAX = 20
 
 _log = logging.getLogger("mailraft.slow")
 
 
 class SlowLog:
-    """threshold_ms: 0 is never. rest: what a call of this process does when it waits for nothing
-    that is timed. stalled_ms: how long the event loop was held up at most in the last seconds.
+    """Logs each unary call that takes at least `threshold_ms`.
+
+    A threshold of 0 disables the log.
+
+    `default_reason` is reported for time that is not covered by a measured wait. `stalled_ms`
+    returns the longest event loop stall within the given number of past seconds.
     """
 
     def __init__(
@@ -46,7 +50,7 @@ class SlowLog:
         waits_ms = {name: round(wait_s * 1000, 1) for name, wait_s in call.waits.items()}
         fields = {
             "method": call.method,
-            "asked": call.level,  # `level` is that of the log line
+            "asked": call.level,  # The key `level` is already used for the log level.
             "code": call.code,
             "took_ms": round(call.took_s * 1000, 1),
             "reason": self.reason(call),
@@ -61,11 +65,12 @@ class SlowLog:
         )
 
     def reason(self, call: ServedCall) -> str:
-        """Why a call was slow."""
+        """Return the main reason why a call was slow: its longest wait, or an event loop stall."""
         rest_s = call.took_s - sum(call.waits.values())
         waits = {self._rest: rest_s, **call.waits}
         longest = max(waits, key=waits.__getitem__)
-        # Applying is done on the loop: what it holds up is itself.
+        # Applying entries runs on the event loop, so a stall during apply is caused by the call
+        # itself.
         if longest != APPLY and self._stalled_ms(call.took_s) >= call.took_s * 1000 / 2:
             return STALL
         return longest

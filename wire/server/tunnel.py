@@ -1,7 +1,7 @@
-"""TunnelService at a server: unary calls that come as messages of one stream.
+"""The server side of TunnelService, which multiplexes unary calls over one stream.
 
-Each is handed to the interceptor with a context of its own, and so takes the way of a call that
-came alone: nothing about callers, limits or metrics is decided here.
+Each call is passed to the interceptor with its own context, so it follows the same path as a
+separate call. This module makes no decisions about authorization, limits or metrics.
 """
 
 from __future__ import annotations
@@ -20,23 +20,24 @@ from mailraft.wire.server.incoming import Incoming
 
 SERVICE = pb.DESCRIPTOR.services_by_name["TunnelService"].full_name
 PATH = f"/{SERVICE}/Tunnel"
-# The tunnel of a caller that reads nothing for so long ends.
+# A tunnel is closed if its client reads no response for this long.
 SLOW_READER_S = 30.0
 
-# Without a reason, as from gRPC itself: DEADLINE_EXCEEDED of the API says that nothing was done.
+# Like gRPC's own timeout, this status has no reason, because the API's reason DEADLINE_EXCEEDED
+# would promise that nothing was changed.
 _TOO_LATE = status_pb2.Status(
-    code=grpc.StatusCode.DEADLINE_EXCEEDED.value[0], message="no answer in time"
+    code=grpc.StatusCode.DEADLINE_EXCEEDED.value[0], message="the deadline expired"
 )
 
 Metadata = Sequence[tuple[str, Any]]
 
 
 class Carried:
-    """A call in a tunnel. Stands where the ServicerContext of grpc.aio stands."""
+    """One call within a tunnel, which implements the needed parts of grpc.aio.ServicerContext."""
 
     def __init__(self, asked: pb.TunnelRequest, tunnel: Tunnel) -> None:
         self.method, self.request = asked.method, asked.request
-        self.status: status_pb2.Status | None = None  # once it is aborted
+        self.status: status_pb2.Status | None = None  # This is set when the call is aborted.
         self._tunnel, self._traceparent = tunnel, asked.traceparent
         self._end_s = time.monotonic() + (asked.timeout_ms or limits.DEADLINE_DEFAULT_MS) / 1000
 
@@ -58,16 +59,16 @@ class Carried:
         return 0 if self.status is None else int(self.status.code)
 
     async def read(self) -> None:
-        """Nothing follows its request."""
+        """Return None for the end of the stream, because a tunneled call has only one request."""
 
     async def abort(self, _code: grpc.StatusCode, _message: str, trailers: Metadata) -> NoReturn:
-        """As errors.abort calls it."""
+        """Store the status from the trailers that errors.abort passes, and end the call."""
         self.status = status_pb2.Status.FromString(dict(trailers)[errors.STATUS_DETAILS_KEY])
         raise grpc.aio.AbortError
 
 
 class Admitted(NamedTuple):
-    """What the interceptor gives a tunnel: its requests, and Interceptor.carry."""
+    """The request stream of an admitted tunnel, and the interceptor's function to serve a call."""
 
     requests: Incoming
     carry: Callable[[Carried, Any], Awaitable[bytes]]
@@ -76,20 +77,25 @@ class Admitted(NamedTuple):
 def handler(
     services: Sequence[grpc.GenericRpcHandler[Any, Any]], stopping: asyncio.Event
 ) -> grpc.GenericRpcHandler[Any, Any]:
-    """Of tunnels to the unary methods of these services. They end when `stopping` is set."""
-    unary: dict[str, Any] = {}  # by path
+    """Create the gRPC handler of TunnelService for the unary methods of the given services.
+
+    All tunnels end when `stopping` is set.
+    """
+    unary: dict[str, Any] = {}  # The key is the gRPC path.
 
     async def find(call: Any) -> Any:
         for each in services if call.method.startswith("/mailraft.v1.") else ():
             found = each.service(call)
             if found is not None and found.unary_unary is not None:
                 return unary.setdefault(call.method, found)
-        why = "a tunnel carries unary calls of mailraft.v1"
+        why = "a tunnel carries only unary methods of mailraft.v1"
         return await errors.abort(call, errors.UnimplementedError(why))
 
     async def run(admitted: object, context: Any) -> None:
         if not isinstance(admitted, Admitted):  # Clients then fall back to direct calls.
-            await errors.abort(context, errors.UnimplementedError("this server has no tunnels"))
+            await errors.abort(
+                context, errors.UnimplementedError("this server does not support tunnels")
+            )
 
         async def serve(call: Carried) -> bytes:
             return await admitted.carry(call, unary.get(call.method) or await find(call))
@@ -103,7 +109,10 @@ def handler(
 
 
 class Tunnel:
-    """One stream. serve: answers a call with its serialized response, or aborts it."""
+    """The server side of one tunnel stream.
+
+    `serve` returns the serialized response to a call, or aborts the call.
+    """
 
     def __init__(
         self, context: Any, serve: Callable[[Carried], Awaitable[bytes]], stopping: asyncio.Event
@@ -118,7 +127,9 @@ class Tunnel:
         self._broken: asyncio.Future[BaseException] = asyncio.Future()
 
     async def run(self, requests: Incoming) -> None:
-        """Until the caller ends its side or the server stops, and all calls are answered."""
+        """Serve calls until the client half-closes or the server stops, then finish the open
+        calls.
+        """
         self._begin(self._write(pb.TunnelResponse(opened=True)))
         reading = asyncio.create_task(self._read(requests))
         stop = asyncio.create_task(self._stopping.wait())
@@ -129,7 +140,7 @@ class Tunnel:
             reading.cancel()
             await self._first_of(self._begin(self._write(pb.TunnelResponse(closed=True))))
         except grpc.aio.BaseError:
-            return  # its caller has gone
+            return  # The client has disconnected.
         finally:
             for task in (reading, stop, *self._calls):
                 task.cancel()
@@ -150,7 +161,9 @@ class Tunnel:
         return task
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """`closed` must not follow an answer that is missing."""
+        """Fail the tunnel if a call's task failed, since `closed` must not follow a missing
+        response.
+        """
         self._calls.discard(task)
         if task.cancelled():
             self._break(errors.UnavailableError("a call in the tunnel was cancelled"))
@@ -192,5 +205,5 @@ class Tunnel:
                 timer.cancel()
 
     def _unread(self) -> None:
-        why = f"Tunnel: its responses were not read for {SLOW_READER_S:.0f} s"
+        why = f"Tunnel: the client read no response for {SLOW_READER_S:.0f} s"
         self._break(errors.OverloadedError(why))
