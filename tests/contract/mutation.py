@@ -41,7 +41,7 @@ MUTANTS = (
         "messages.memberships",
         "mailbox.total_messages -= 1",
         "mailbox.total_messages -= 1; mailbox.uid_next = min(mailbox.uid_next, uid)",
-        "expunging::uids_are_never_given_again",
+        "expunging::uids_are_never_reused",
     ),
     Mutant(
         2,
@@ -49,7 +49,7 @@ MUTANTS = (
         "messages.memberships",
         "mailbox.highest_modseq = account.modseq",
         "mailbox.highest_modseq = account.modseq; mailbox.uid_next += 1",
-        "expunging::uidnext_stays_where_mail_goes",
+        "expunging::removing_messages_does_not_change_uidnext",
     ),
     Mutant(
         3,
@@ -57,7 +57,7 @@ MUTANTS = (
         "accounts.account_change",
         "following = self.record.last_uid_validity + 1",
         "following = 1",
-        "mailboxes::a_recreated_mailbox_is_another_one",
+        "mailboxes::a_recreated_mailbox_has_a_new_identity",
     ),
     Mutant(
         3,
@@ -65,7 +65,7 @@ MUTANTS = (
         "accounts.accounts",
         "record.last_uid_validity = max(command.last_uid_validity, earlier.last_uid_validity)",
         "pass",
-        "deleting_accounts::a_new_account_begins_above_the_old",
+        "deleting_accounts::a_recreated_account_starts_above_the_old_counters",
     ),
     Mutant(
         4,
@@ -81,7 +81,7 @@ MUTANTS = (
         "messages.expunge",
         "account.destroyed(_MESSAGE, last.message, thread=last.thread)",
         "pass",
-        "expunging::an_undeleted_message_is_told_as_created",
+        "expunging::an_undeleted_message_is_reported_as_created",
     ),
     Mutant(
         5,
@@ -89,15 +89,15 @@ MUTANTS = (
         "queries.changes_rows",
         'txn.put(keys.vanished(prefix, mailbox, modseq, uid), b"")',
         "pass",
-        "expunging::expunge_by_uid_is_of_one_mailbox",
+        "expunging::expunge_by_uid_affects_one_mailbox",
     ),
     Mutant(
         5,
         "changes are retained for thirty days",
-        "upkeep.do_chore",
+        "maintenance.run_task",
         "if change.time_ms > oldest_ms or",
         "if",
-        "upkeep::changes_are_held_for_thirty_days",
+        "maintenance::changes_are_retained_for_thirty_days",
     ),
     Mutant(
         6,
@@ -129,7 +129,7 @@ MUTANTS = (
         "messages.memberships",
         "    membership.deleted = deleted",
         "    for each in message.memberships:\n        each.deleted = deleted",
-        "keywords::deleted_is_of_one_mailbox",
+        "keywords::the_deleted_flag_is_per_mailbox",
     ),
     Mutant(
         8,
@@ -177,7 +177,7 @@ MUTANTS = (
         "messages.moves",
         "            memberships.leave(account, message, left)",
         "            pass",
-        "moving::a_move_loses_and_doubles_nothing",
+        "moving::a_move_neither_loses_nor_duplicates_messages",
     ),
     Mutant(
         11,
@@ -201,7 +201,7 @@ MUTANTS = (
         "messages.uploads",
         "upload is None or asked.offset_bytes != stored_bytes",
         "upload is None",
-        "uploading::a_part_goes_where_it_belongs",
+        "uploading::a_part_must_have_the_next_offset",
     ),
     Mutant(
         13,
@@ -226,7 +226,7 @@ MUTANTS = (
         "messages.blobs",
         "    blob.references -= 1",
         "    pass",
-        "upkeep::no_unreferenced_body_outlives_its_grace",
+        "maintenance::no_unreferenced_body_outlives_its_grace",
     ),
     Mutant(
         14,
@@ -234,7 +234,7 @@ MUTANTS = (
         "machine",
         "blobs.free_untaken(context)",
         "pass",
-        "upkeep::no_unreferenced_body_outlives_its_grace",
+        "maintenance::no_unreferenced_body_outlives_its_grace",
     ),
     Mutant(
         14,
@@ -242,7 +242,7 @@ MUTANTS = (
         "messages.blobs",
         "    blob.references += 1",
         "    blob.references = 1",
-        "deleting_accounts::its_bytes_are_freed",
+        "deleting_accounts::the_bodies_of_a_deleted_account_are_freed",
     ),
     Mutant(
         14,
@@ -258,7 +258,7 @@ MUTANTS = (
         "messages.uploads",
         "    chores.enqueue(context.txn, upload.expires_ms, chores.EXPIRE_UPLOADS, prefix)",
         "    pass",
-        "uploading::an_upload_that_nobody_names_goes",
+        "uploading::an_unreferenced_upload_expires",
     ),
     Mutant(
         14,
@@ -274,7 +274,7 @@ MUTANTS = (
         "messages.uploads",
         "(upload.size_bytes, upload.sha256) != (asked.size_bytes, asked.sha256)",
         "False",
-        "uploading::a_request_is_of_one_upload",
+        "uploading::a_request_id_identifies_one_upload",
     ),
     Mutant(
         15,
@@ -282,7 +282,7 @@ MUTANTS = (
         "shard_clock",
         "txn.put(keys.request(bucket, request_id, account), record)",
         "pass",
-        "retries::a_retry_answers_the_same",
+        "retries::a_retry_returns_the_same_reply",
     ),
     Mutant(
         16,
@@ -290,7 +290,7 @@ MUTANTS = (
         "messages.blobs",
         "blob is None or txn.get(access) is None",
         "blob is None",
-        "changes_and_limits::no_account_reads_anothers_bytes",
+        "changes_and_limits::no_account_can_read_the_blobs_of_another",
     ),
     Mutant(
         17,
@@ -298,7 +298,7 @@ MUTANTS = (
         "machine",
         "now_ms = shard_clock.advance(txn, command.time_ms)",
         "now_ms = __import__('time').monotonic_ns()",
-        "determinism::a_replica_that_replays_the_log_gets_there_too",
+        "determinism::replaying_the_log_yields_the_same_state",
     ),
     Mutant(
         18,
@@ -306,7 +306,7 @@ MUTANTS = (
         "accounts.accounts",
         "max(context.entry_index, earlier.creation_index + 1)",
         "context.entry_index",
-        "deleting_accounts::a_new_account_begins_above_the_old",
+        "deleting_accounts::a_recreated_account_starts_above_the_old_counters",
     ),
     Mutant(
         19,
