@@ -16,7 +16,7 @@ from mailraft.node.mailstore.accounts import (
     mailbox_change,
 )
 from mailraft.node.mailstore.errors import Refused, UnknownFormatError
-from mailraft.node.mailstore.maintenance import derivation, do_chore
+from mailraft.node.mailstore.maintenance import derivation, run_task
 from mailraft.node.mailstore.messages import (
     blobs,
     delivery,
@@ -199,7 +199,7 @@ _OF_THE_NAME = frozenset({"create_account", "delete_account", "set_alias"})
 # These commands are idempotent without a stored reply, because their own rows record their
 # progress.
 _REPEATABLE: dict[str, _Run] = {
-    "do_chore": do_chore.do,
+    "do_chore": run_task.do,
     "begin_upload": uploads.begin,
     "upload_part": uploads.part,
     "drop_upload": uploads.drop,
