@@ -1,4 +1,4 @@
-"""docs/invariants.md names tests that are there, and each says what it promises."""
+"""Checks that docs/invariants.md refers to existing, documented tests."""
 
 import ast
 import re
@@ -16,7 +16,7 @@ ROWS = {
 
 
 def promises(file: str) -> dict[str, str]:
-    """Docstrings of the tests of a file, by name."""
+    """Return the docstring of each function in a test file, by function name."""
     tree = ast.parse((TESTS / file).read_text("utf-8"))
     functions = (
         node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
@@ -25,16 +25,14 @@ def promises(file: str) -> dict[str, str]:
 
 
 def test_all_invariants_have_a_row() -> None:
-    """1 to 19, each with a test at least."""
+    """The page lists invariants 1 to 19, each with at least one test."""
     assert list(ROWS) == list(range(1, 20))
     assert all(ROWS.values())
 
 
 @pytest.mark.parametrize("number", ROWS)
-def test_each_invariant_has_tests_that_say_so(number: int) -> None:
-    """Every test that is named is there and has a docstring; those that a mutant shows to be worth
-    something are named.
-    """
+def test_each_invariant_lists_existing_tests(number: int) -> None:
+    """Each listed test exists and has a docstring, and the test of every mutant is listed."""
     for file, name in ROWS[number]:
         assert promises(file).get(name), f"{file}::{name}"
     named = {f"{file}::{name}" for file, name in ROWS[number]}

@@ -1,4 +1,4 @@
-"""node/mailstore below its contract: transactions, formats, commands that nobody should send."""
+"""Tests of state machine internals: transactions, entry formats and malformed commands."""
 
 import itertools
 
@@ -25,10 +25,8 @@ WRITES = st.lists(
 
 
 @given(WRITES)
-def test_a_transaction_reads_as_if_it_were_written(steps: list[tuple[str, bytes, bytes]]) -> None:
-    """Reads and scans see all that was written, tried or not; what is dropped leaves nothing; the
-    effects make a view equal to what the txn showed.
-    """
+def test_a_transaction_reads_its_own_writes(steps: list[tuple[str, bytes, bytes]]) -> None:
+    """A transaction's reads, scans and final effects reflect exactly its writes not rolled back."""
     base = DictView({b"a": b"0", b"c": b"0"})
     txn, model = Transaction(base), dict(base.rows)
     before: dict[bytes, bytes] | None = None
@@ -66,8 +64,8 @@ def test_a_transaction_reads_as_if_it_were_written(steps: list[tuple[str, bytes,
     assert base.rows == model
 
 
-def test_what_is_dropped_leaves_records_as_they_were() -> None:
-    """A record that was changed in place is what it was before, written here or in the view."""
+def test_a_rollback_restores_edited_records() -> None:
+    """A rollback undoes in-place edits of records from the view and from the transaction."""
     stored = record_pb2.BlobAccessRecord(format=1, references=1)
     txn = Transaction(DictView({b"k": stored.SerializeToString()}))
     txn.put(b"own", stored)
@@ -85,7 +83,7 @@ def test_what_is_dropped_leaves_records_as_they_were() -> None:
 
 
 def test_effects_come_in_one_order() -> None:
-    """Ranges first, then keys by their bytes, whatever order they were written in."""
+    """Effects list range deletions first and then keys in order, regardless of write order."""
     txn = Transaction(DictView())
     txn.put(b"b", b"1")
     txn.delete(b"a")
@@ -94,9 +92,7 @@ def test_effects_come_in_one_order() -> None:
 
 
 def test_limits_of_the_api_fit_what_apply_accepts() -> None:
-    """What the API lets in is what apply takes. A limit of the API may be lowered by an edit; one
-    of apply is part of the log's format and may not follow (see rules.py).
-    """
+    """No limit of the API exceeds the corresponding limit of the state machine (see rules.py)."""
     shared = [name for name in vars(rules) if hasattr(limits, name) and name.isupper()]
     assert len(shared) >= 12
     for name in shared:
@@ -105,7 +101,7 @@ def test_limits_of_the_api_fit_what_apply_accepts() -> None:
 
 
 def apply(*commands: command_pb2.Command, bodies: tuple[bytes, ...] = ()) -> list[object]:
-    """The replies of one entry on an empty shard."""
+    """Apply the commands as one log entry to an empty shard, and return the replies."""
     machine = MailStateMachine()
     payload, packed = machine.encode([Proposal(command, bodies) for command in commands])
     return list(machine.apply(DictView(), Entry(2, 1, EntryKind.COMMAND, payload, packed)).replies)
@@ -113,7 +109,7 @@ def apply(*commands: command_pb2.Command, bodies: tuple[bytes, ...] = ()) -> lis
 
 @pytest.mark.parametrize("kind", [EntryKind.NOOP, EntryKind.CONFIGURATION])
 def test_entries_without_commands_change_nothing(kind: EntryKind) -> None:
-    """A leader's first entry and configurations apply to nothing, whatever they hold."""
+    """No-op and configuration entries produce no effects or replies, whatever their payload."""
     applied = MailStateMachine().apply(DictView(), Entry(2, 1, kind, b"\xff"))
     assert (applied.effects, applied.replies) == ((), ())
 
@@ -128,20 +124,20 @@ def test_entries_without_commands_change_nothing(kind: EntryKind) -> None:
     ids=["newer format", "no format", "unknown command"],
 )
 def test_an_unknown_format_stops_the_replica(batch: command_pb2.CommandBatch) -> None:
-    """What this version does not know it does not guess at."""
+    """An entry with an unknown format or command raises UnknownFormatError."""
     entry = Entry(2, 1, EntryKind.COMMAND, batch.SerializeToString())
     with pytest.raises(UnknownFormatError):
         MailStateMachine().apply(DictView(), entry)
 
 
 def test_a_damaged_entry_stops_the_replica() -> None:
-    """Bytes that are no command batch are never taken for an empty one."""
+    """A corrupt entry payload raises an error instead of being read as an empty batch."""
     with pytest.raises(DecodeError):
         MailStateMachine().apply(DictView(), Entry(2, 1, EntryKind.COMMAND, b"\xff\xff"))
 
 
 def test_bodies_are_numbered_through_the_entry() -> None:
-    """Each command is told where its bodies begin among those of the entry."""
+    """Encoding records in each command which of the entry's bodies belong to it."""
     first, second = (
         command_pb2.Command(read_barrier=command_pb2.ReadBarrier(), time_ms=n) for n in (1, 2)
     )
@@ -167,10 +163,10 @@ def test_bodies_are_numbered_through_the_entry() -> None:
             recipients=[command_pb2.DeliverRecipient(account_id="a")],
         ),
     ],
-    ids=["no recipients", "no body", "another's body", "short hash"],
+    ids=["no recipients", "no body", "body of another command", "short hash"],
 )
-def test_malformed_deliveries_are_refused(deliver: command_pb2.Deliver) -> None:
-    """A command that makes no sense is answered, since an exception would stop every replica."""
+def test_malformed_deliveries_are_rejected(deliver: command_pb2.Deliver) -> None:
+    """A malformed delivery gets an error reply, because an exception would stop every replica."""
     (reply,) = apply(command_pb2.Command(deliver=deliver, time_ms=1), bodies=(b"body",))
     assert isinstance(reply, command_pb2.Reply)
     assert reply.refusal.reason == error_pb2.ERROR_REASON_BAD_FIELD
@@ -324,7 +320,7 @@ CHANGES = st.one_of(
 
 
 def change(action: Message) -> command_pb2.Command:
-    """A command that does this."""
+    """Wrap an action message in a Command."""
     command = command_pb2.Command(time_ms=1 << 41)
     fields = command_pb2.Command.DESCRIPTOR.oneofs_by_name["action"].fields
     (name,) = (each.name for each in fields if each.message_type == action.DESCRIPTOR)
@@ -335,7 +331,7 @@ def change(action: Message) -> command_pb2.Command:
 
 @given(st.lists(st.one_of(COMMAND, CHANGES.map(change)), max_size=12))
 def test_no_command_that_decodes_raises(commands: list[command_pb2.Command]) -> None:
-    """Extreme numbers and names get an answer each; none stops the replica."""
+    """Every decodable command gets a reply, even with extreme numbers and names."""
     creation = command_pb2.Command(create_account=command_pb2.CreateAccount(account_id="a"))
     item = command_pb2.AppendItem(body=command_pb2.NewBody(sha256=bytes(32)))
     mail = command_pb2.Command(append=command_pb2.Append(account_id="a", items=[item, item]))

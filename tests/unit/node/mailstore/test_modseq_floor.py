@@ -1,4 +1,4 @@
-"""A MODSEQ that was raised for clients of another server stays raised."""
+"""Tests that a MODSEQ which was raised during an import from another server is never lowered."""
 
 import itertools
 
@@ -17,7 +17,7 @@ _indexes = itertools.count(1)
 
 
 def apply(view: DictView, time_ms: int, **action: object) -> None:
-    """Applies one command, which must not be refused."""
+    """Apply one command and assert that it succeeds."""
     machine = MailStateMachine()
     payload, _ = machine.encode([Proposal(command_pb2.Command(time_ms=time_ms, **action), ())])
     applied = machine.apply(view, Entry(next(_indexes), 1, EntryKind.COMMAND, payload))
@@ -26,7 +26,7 @@ def apply(view: DictView, time_ms: int, **action: object) -> None:
 
 
 def raised() -> DictView:
-    """Returns a shard in which the MODSEQ of an older account has just been raised."""
+    """Return a shard in which the MODSEQ of an existing account has just been raised."""
     view = DictView({})
     apply(view, START_MS, create_account={"account_id": "alice"})
     update = {"account_id": "alice", "mailbox": 1, "modseq_floor": FLOOR}
@@ -35,7 +35,7 @@ def raised() -> DictView:
 
 
 def test_trimming_older_changes_keeps_the_floor() -> None:
-    """Otherwise a client of the old server would get an incomplete list of expunges."""
+    """Trimming keeps the MODSEQ floor, so old clients never get an incomplete expunge list."""
     view = raised()
     due_ms = queries.account(view, "alice").trim_due_ms
     chore = {"account_id": "alice", "kind": chores.TRIM_CHANGES, "due_ms": due_ms}
@@ -45,8 +45,8 @@ def test_trimming_older_changes_keeps_the_floor() -> None:
     assert account.trimmed_modseq == FLOOR
 
 
-def test_a_forced_recovery_does_not_lower_it() -> None:
-    """The recovery's own floor is far below."""
+def test_a_forced_recovery_does_not_lower_the_modseq() -> None:
+    """A forced recovery raises a MODSEQ even if it is already above the recovery's floor."""
     view = raised()
     view.apply(renumber.effects(view, 2**40))
     account = queries.account(view, "alice")
@@ -54,6 +54,6 @@ def test_a_forced_recovery_does_not_lower_it() -> None:
 
 
 def test_a_shard_watcher_gets_the_changes_before_the_jump() -> None:
-    """An indexer misses nothing."""
+    """The shard change feed includes the changes from before and after a MODSEQ jump."""
     found, _ = changes_shard.changes_since(raised(), "alice", START_MS, 0)
     assert {each.state.modseq for each in found} == {1, FLOOR + 1}

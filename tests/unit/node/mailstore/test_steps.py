@@ -1,4 +1,4 @@
-"""A command says how many messages a step of upkeep takes."""
+"""Tests that a command's `step_messages` sets the batch size of maintenance steps."""
 
 import pytest
 
@@ -13,8 +13,11 @@ from mailraft.node.mailstore.maintenance import chores
     ("messages", "step", "left"),
     [(1_002, 400, [602, 202, 0]), (1_002, 0, [2, 0]), (1_002, 5_000, [2, 0]), (1_000, 400, [0])],
 )
-def test_a_deleted_mailbox_is_cleared_in_such_steps(messages, step, left):
-    """Never more than 1,000, as in commands of earlier releases. So many go at once."""
+def test_a_deleted_mailbox_is_emptied_in_batches_of_the_given_size(messages, step, left):
+    """A deleted mailbox is emptied in batches of `step_messages`, capped at 1,000.
+
+    A mailbox with at most 1,000 messages is emptied by the delete command itself.
+    """
     mail = ApplyDriver()
     mail.run(CreateAccount("ann"), CreateMailbox("ann", "A"))
     items = [

@@ -1,4 +1,7 @@
-"""The native core does to the state what Python does. tests/conftest.py compares each entry."""
+"""Tests that the native core changes the state exactly as the Python implementation does.
+
+tests/conftest.py runs every log entry through both implementations and compares the results.
+"""
 
 import random
 from collections import Counter
@@ -36,7 +39,7 @@ ACCOUNTS = ("ann", "bob", "çé")
 
 
 class Shard:
-    """Three accounts with three mailboxes each, and commands for them by chance."""
+    """A shard with three accounts of three mailboxes each, and a generator of random commands."""
 
     def __init__(self, rng):
         self.rng, self.now_ms, self.requests, self.index = rng, START_MS, 1_000, 100
@@ -128,14 +131,14 @@ class Shard:
         return Entry(self.index, 1, EntryKind.COMMAND, MailStateMachine().encode(proposals)[0])
 
     def apply(self, entry):
-        """How many of its first commands the native core ran."""
+        """Apply an entry, and return how many of its leading commands the native core ran."""
         done = native_run.run(self.view, entry)
         self.view.apply(MailStateMachine().apply(self.view, entry).effects)
         return len(done.replies) if done else 0
 
 
 def test_histories():
-    """Usual and unusual commands, mixed in entries and repeated."""
+    """Both implementations agree on random histories of fast-path and fallback commands."""
     rng, native = random.Random(fuzzing.seed()), Counter()
     for _ in range(fuzzing.inputs() // 100):
         shard = Shard(rng)
@@ -148,7 +151,7 @@ def test_histories():
 
 
 def lived_in():
-    """A shard with mail, and entries that it has not seen."""
+    """Return a shard that contains messages, and a list of entries not yet applied to it."""
     shard = Shard(random.Random(fuzzing.seed()))
     for _ in range(60):
         shard.apply(shard.entry(shard.any_proposal()))
@@ -156,7 +159,7 @@ def lived_in():
 
 
 def test_damaged_entries():
-    """What Python cannot read, the native core does not run."""
+    """The native core does not apply a corrupt entry that Python cannot decode."""
     shard, entries = lived_in()
 
     def feed(payload):
@@ -164,7 +167,7 @@ def test_damaged_entries():
         with suppress(DecodeError, UnknownFormatError):
             commands = pb.CommandBatch.FromString(payload).commands
             if any(each.body_count > 9 or each.body_base > 99 for each in commands):
-                return  # only the proposer sets them, and Python would look for each body
+                return  # Only the proposer sets these fields, and Python would look up every body.
         with suppress(DecodeError, UnknownFormatError):
             MailStateMachine().apply(shard.view, entry)
 
@@ -172,7 +175,7 @@ def test_damaged_entries():
 
 
 def test_damaged_rows():
-    """They make it neither crash nor fail."""
+    """Corrupt stored rows make the native core neither crash nor report a failure."""
     shard, entries = lived_in()
     rows = list(shard.view.scan(b"", b"\xff\xff\xff"))
     ran = 0
@@ -185,8 +188,8 @@ def test_damaged_rows():
     assert 0 < ran < fuzzing.inputs() // 4
 
 
-def test_the_most_that_a_command_takes():
-    """A selection of more UIDs ends behind 1,000, also behind a gap."""
+def test_a_uid_selection_is_limited_to_one_thousand_messages():
+    """The native core stops a UID selection after 1,000 messages, as Python does."""
     shard, most = Shard(random.Random(1)), rules.MESSAGES_PER_COMMAND_MAX
     items = [{"body": {"ordinal": n, "sha256": bytes(32)}} for n in range(most // 2 + 1)]
     everything = {"messages": shard.uids("ann", 1, [1, 2**32 - 1])}
@@ -198,8 +201,8 @@ def test_the_most_that_a_command_takes():
         assert shard.apply(shard.entry(shard.proposal(kind, {"account_id": "ann", **action})))
 
 
-def test_an_unusual_command_goes_to_python_alone(monkeypatch):
-    """Those before and behind it are native."""
+def test_only_the_unsupported_command_falls_back_to_python(monkeypatch):
+    """The commands before and after an unsupported command still run in the native core."""
     shard, ran, run = Shard(random.Random(1)), [], native_run.run
     monkeypatch.setattr(native_run, "run", lambda *given: ran.append(run(*given)) or ran[-1])
     body = {"sha256": bytes(32)}
@@ -212,7 +215,7 @@ def test_an_unusual_command_goes_to_python_alone(monkeypatch):
 
 
 def test_results():
-    """Ids and states are spelt as in Python, whatever the numbers."""
+    """The native core formats ids and state tokens exactly as Python does, for any numbers."""
     stored = {"message": 5, "memberships": [{"mailbox": 2}, {"mailbox": 32}], "body": {"index": 9}}
     seed = pb.DeliverReply(recipients=[{"message": stored, "state": {"modseq": 7}}])
 
@@ -223,7 +226,7 @@ def test_results():
 
 
 def test_while_a_mailbox_is_being_cleared():
-    """Its messages are gone, though their records are there."""
+    """Commands fall back to Python while the account has a deleted mailbox being emptied."""
     shard = Shard(random.Random(1))
     into = {"targets": [{"mailbox": 2}]}
     items = [{"body": {"ordinal": n, "sha256": bytes(32)}, **into} for n in range(501)]
@@ -237,7 +240,7 @@ def test_while_a_mailbox_is_being_cleared():
 
 
 def test_the_first_change_after_all_were_trimmed():
-    """It queues a chore, which Python does."""
+    """A change that must queue a new trim task gives the same state in both implementations."""
     mail = ApplyDriver()
     mail.at(START_MS - 40 * DAY_MS)
     mail.run(CreateAccount("ann"))
@@ -248,8 +251,8 @@ def test_the_first_change_after_all_were_trimmed():
     assert mail.work()
 
 
-def test_a_full_memory_of_requests():
-    """The last request that has room is done, and the next refused."""
+def test_a_full_request_table():
+    """The native core accepts the last request that fits in the request table, and no more."""
     mail = ApplyDriver()
     mail.run(CreateAccount("ann"))
     clock = record_pb2.ClockRecord.FromString(mail.view.get(keys.SHARD_CLOCK))

@@ -1,4 +1,4 @@
-"""A DeliverMessages call is answered and stored the same with the native core and without it."""
+"""Tests that DeliverMessages behaves identically with and without the native core."""
 
 import math
 import random
@@ -23,7 +23,8 @@ from mailraft.wire import errors
 
 pytestmark = [needs_core, pytest.mark.timeout(120 + fuzzing.inputs() // 10)]
 
-NAMES = [f"user{number}" for number in range(12)]  # some are of a shard that is not here
+# Some of these accounts are in a shard that the node does not have.
+NAMES = [f"user{number}" for number in range(12)]
 TIME_MAX_MS = validate.INTERNAL_TIME_MAX_MS
 ODDITIES = [
     lambda it: setattr(it, "request_id", it.request_id[:15]),
@@ -53,7 +54,7 @@ ODDITIES = [
 
 
 async def with_accounts():
-    """A call at a new node, and the accounts that it has."""
+    """Start a fake node with accounts, and return a call on it and the ids of those accounts."""
     call, here = Call(FakeNode(), math.inf), []
     for name in (ALICE, BOB, *NAMES):
         with suppress(errors.StaleRouteError):
@@ -64,7 +65,7 @@ async def with_accounts():
 
 
 def made_up(rng, here):
-    """A request in which some deliveries are odd."""
+    """Return a random request in which some deliveries are invalid or need the fallback path."""
     request = pb.DeliverMessagesRequest()
     for _ in range(rng.choice((1, 3, 10, 40))):
         raw = b"Message-ID: <%d@a>\r\n" % rng.randrange(9) + MAIL * rng.choice((1, 9))
@@ -79,7 +80,7 @@ def made_up(rng, here):
 
 @pytest.fixture
 def runs(monkeypatch):
-    """How many deliveries the core made commands of, run by run."""
+    """Record the number of deliveries in each run for which the native core built commands."""
     counts, real = [], native_parts.run
 
     async def counted(*arguments):
@@ -91,15 +92,15 @@ def runs(monkeypatch):
     return counts
 
 
-async def test_usual_and_odd_deliveries_in_one_call(monkeypatch, runs):
-    """Answers, bodies and rows are equal."""
+async def test_fast_path_and_fallback_deliveries_in_one_call(monkeypatch, runs):
+    """Responses, stored bodies and rows are identical with and without the native core."""
     rng = random.Random(fuzzing.seed())
     for _ in range(fuzzing.inputs() // 300):
         (native, here), (python, _) = await with_accounts(), await with_accounts()
         for _ in range(15):
             request = made_up(rng, here)
             with monkeypatch.context() as patch:
-                patch.setattr(core, "why_not", "it is compared with Python")
+                patch.setattr(core, "why_not", "disabled to compare with Python")
                 right = await DeliverMessages(request, python)
             assert await DeliverMessages(request, native) == right
         for group, shard in native.node.shards.items():
@@ -110,7 +111,7 @@ async def test_usual_and_odd_deliveries_in_one_call(monkeypatch, runs):
 
 
 async def test_damaged_requests(runs):
-    """tests/conftest.py compares what the core makes of them."""
+    """The native core agrees with Python on corrupt requests; tests/conftest.py compares them."""
     rng = random.Random(fuzzing.seed())
     call, here = await with_accounts()
     requests = [made_up(rng, here) for _ in range(60)]
@@ -124,7 +125,7 @@ async def test_damaged_requests(runs):
 
 
 async def test_runs_are_short(runs):
-    """The event loop waits for each."""
+    """The native core processes few enough deliveries per run not to block the event loop."""
     call, _ = await with_accounts()
     mails = [MAIL] * 64 + [MAIL + b"x" * 100_000] * 4
     request = pb.DeliverMessagesRequest(deliveries=[delivery(each, ALICE) for each in mails])
@@ -133,7 +134,7 @@ async def test_runs_are_short(runs):
 
 
 async def test_a_run_counts_against_the_budget_of_its_call(monkeypatch):
-    """Only the mails behind the limit are refused."""
+    """Only the deliveries that exceed the call's decompression budget are rejected."""
     monkeypatch.setattr(content, "CONTENT_PER_CALL_MAX_BYTES", 35 * len(MAIL))
     call, _ = await with_accounts()
     request = pb.DeliverMessagesRequest(deliveries=[delivery(MAIL, ALICE) for _ in range(40)])
@@ -142,8 +143,8 @@ async def test_a_run_counts_against_the_budget_of_its_call(monkeypatch):
     assert reasons == [0] * 35 + [error_pb2.ERROR_REASON_OVERLOADED] * 5
 
 
-async def test_a_bug_over_one_mail_costs_only_that_mail(monkeypatch):
-    """The others of its run may be of other callers."""
+async def test_a_parser_bug_fails_only_the_affected_message(monkeypatch):
+    """An exception while parsing one message does not fail the other deliveries of the call."""
     real = content.finished
     monkeypatch.setattr(content, "finished", lambda begun, raw: real(begun, {MAIL: raw}[raw]))
     call, _ = await with_accounts()
@@ -153,7 +154,7 @@ async def test_a_bug_over_one_mail_costs_only_that_mail(monkeypatch):
 
 
 async def test_an_entry_of_deliveries_takes_two_calls(monkeypatch):
-    """One for the rows that it needs, one for the result."""
+    """An entry of deliveries needs two native calls: one to request rows, one for the result."""
     call, _ = await with_accounts()
     await DeliverMessages(pb.DeliverMessagesRequest(deliveries=[delivery(MAIL, ALICE)]), call)
     answers, real = [], Core.apply

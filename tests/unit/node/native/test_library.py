@@ -1,4 +1,4 @@
-"""The native core is there where it can be, has Python's limits, and may be missing."""
+"""Tests of how the native core is built and loaded, and of the limits compiled into it."""
 
 import os
 import re
@@ -21,12 +21,12 @@ from mailraft.wire import bodies
 
 @pytest.mark.skipif(not shutil.which(os.environ.get("CXX", "c++")), reason="no compiler")
 def test_it_is_built():
-    """The package installs without it in silence, and then its tests would only skip."""
+    """The native core is loaded if a compiler exists; otherwise its tests would silently skip."""
     assert core.name == "native", core.why_not
 
 
 def test_its_limits_are_those_of_python():
-    """Each by its name."""
+    """Each numeric constant in the C++ sources equals the Python constant with the same name."""
     modules = (rules, errors, accounts, addresses, derive, message_ids, preview)
     modules += (bodies, content, validate)
     python = {name.lstrip("_"): value for each in modules for name, value in vars(each).items()}
@@ -38,7 +38,7 @@ def test_its_limits_are_those_of_python():
 
 @pytest.mark.parametrize(("content", "why"), [(None, "compiler"), (b"rubbish", "cannot be loaded")])
 def test_without_it(tmp_path, content, why):
-    """All work is left to Python, and the reason is known."""
+    """If the library is missing or invalid, Python is used and the reason is reported."""
     if content:
         (tmp_path / "core.so").write_bytes(content)
     missing = Core(tmp_path / "core.so")
@@ -51,7 +51,7 @@ def test_without_it(tmp_path, content, why):
     "built", [None, build_id.build_id("0.1.0"), f"{metadata.version('mailraft')}/other sources"]
 )
 def test_a_core_of_another_version_is_not_used(tmp_path, built):
-    """It has no build id, that of another release, or that of other sources."""
+    """A library is not loaded if its build id is absent, or from another release or source tree."""
     source = "" if built is None else f'extern "C" auto mailraft_build_id() {{ return "{built}"; }}'
     (tmp_path / "core.cpp").write_text(source)
     command = [shutil.which("c++"), "-shared", "-fPIC", "core.cpp", "-o", "core.so"]
@@ -62,6 +62,6 @@ def test_a_core_of_another_version_is_not_used(tmp_path, built):
 
 
 def test_without_sources_the_version_decides(tmp_path):
-    """A wheel has no C++ files."""
+    """Without C++ sources, as in a wheel, only the version of the build id is compared."""
     assert build_id.is_current("1.0/digest", "1.0", tmp_path)
     assert not build_id.is_current("0.9/digest", "1.0", tmp_path)

@@ -1,4 +1,7 @@
-"""The native core reads mail as Python does. tests/conftest.py compares each result."""
+"""Tests that the native core parses messages exactly as the Python parser does.
+
+tests/conftest.py compares every native result with the Python result.
+"""
 
 import base64
 import quopri
@@ -16,7 +19,7 @@ pytestmark = [needs_core, pytest.mark.timeout(120 + fuzzing.inputs() // 10)]
 
 
 def words(text):
-    """Bytes that are no UTF-8 are written as surrogates."""
+    """Split text at "|" into byte strings. Surrogates stand for bytes that are not UTF-8."""
     return text.encode("utf-8", "surrogateescape").split(b"|")
 
 
@@ -57,7 +60,7 @@ HTML = words(
 
 
 def line(rng, name, value):
-    """Now and then with a sign more or less."""
+    """Return a header line in which characters are occasionally inserted or removed."""
     while rng.randrange(7) == 0:
         at = rng.randrange(len(value) + 1)
         value = value[:at] + rng.choice([b"", *SIGNS]) + value[at + rng.randrange(2) :]
@@ -65,7 +68,7 @@ def line(rng, name, value):
 
 
 def part(rng, level=0):
-    """With the rest of its header."""
+    """Return a random MIME part, including its Content-* header fields."""
     if rng.random() < 0.5 / (1 + 2 * level):
         mark = b"b%d" % level
         kind = (
@@ -91,28 +94,28 @@ def part(rng, level=0):
 
 
 def made_mail(rng):
-    """Of the pieces that the rules are about."""
+    """Return a random message built from fragments that exercise the parser's rules."""
     names = rng.choices(list(FIELDS), k=rng.randrange(5))
     raw = b"".join(line(rng, name, rng.choice(FIELDS[name])) for name in names) + part(rng)
     return raw.replace(b"\n", rng.choice((b"\n", b"\r\n")))
 
 
 def share_read(mails):
-    """Of these mails, by the native core alone."""
+    """Return the fraction of the messages that the native core parses without Python's help."""
     read = [core.derive(raw) for raw in mails]
     return sum(each is not None and is_complete(each) for each in read) / len(read)
 
 
-def test_made_mail():
-    """Mail at the edge of what is usual, as it is and damaged."""
+def test_generated_messages():
+    """Both parsers agree on generated edge-case messages, both intact and corrupted."""
     rng = random.Random(fuzzing.seed())
     mails = [made_mail(rng) for _ in range(fuzzing.inputs())]
     fuzzing.run("made mail", mails, core.derive)
     assert share_read(mails[:500]) > 0.2
 
 
-def test_real_mail():
-    """All of the corpus where it is at hand, as it is and damaged."""
+def test_corpus_messages():
+    """Both parsers agree on the available corpus of real messages, both intact and corrupted."""
     places = (default_path(), default_path().parents[2] / "shared" / "corpus")
     mails = [each.raw for place in places if place.exists() for each in Corpus(place)]
     fuzzing.run("real mail", mails, core.derive)

@@ -1,4 +1,4 @@
-"""BatchService, ClusterService, health and reflection."""
+"""Tests of BatchService, ClusterService, health checks and reflection."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -41,11 +41,11 @@ from mailraft.v1 import (
 from mailraft.wire import errors, limits
 from mailraft.wire.slots import slot_of
 
-# ---- batches
+# ---- Batches -------------------------------------------------------------------------------------
 
 
 async def test_each_call_of_a_batch_has_its_own_outcome() -> None:
-    """In the order of the items; an error is the Status that the call alone would end with."""
+    """A batch returns results in item order, with the same errors as the individual calls."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         get = account_pb2.GetAccountRequest
@@ -78,7 +78,7 @@ async def test_each_call_of_a_batch_has_its_own_outcome() -> None:
 
 
 async def test_every_kind_of_item_has_a_handler() -> None:
-    """Each answers with its own response or a Status, never with a bug."""
+    """An empty request of every batch item type gets a validation error, not an internal error."""
     kinds = batch_pb2.BatchItem.DESCRIPTOR.oneofs_by_name["request"].fields
     async with running() as (_, calls):
         await calls.create(ALICE)
@@ -93,9 +93,9 @@ async def test_every_kind_of_item_has_a_handler() -> None:
             assert isinstance(told, errors.BadFieldError | errors.UnimplementedError), told
 
 
-async def test_a_full_batch_says_which_reads_to_repeat(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The reply stays below its limit; mutations are answered all the same."""
-    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)  # several turns of the loop
+async def test_a_full_batch_marks_the_reads_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reads that exceed a batch's response limit get REPLY_FULL, and writes still get results."""
+    monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)  # Make the batch span several loop iterations.
     noise = bytes(range(256)) * 4_000  # 1,024,000 bytes
     async with running() as (_, calls):
         await calls.create(ALICE)
@@ -109,17 +109,17 @@ async def test_a_full_batch_says_which_reads_to_repeat(monkeypatch: pytest.Monke
         response = await calls.batch.Execute(batch_pb2.ExecuteRequest(items=items))
         assert response.ByteSize() < limits.RPC_MAX_BYTES
         told = [each.WhichOneof("result") for each in response.results]
-        # Which of the reads find room is decided by the threads that open the bytes.
+        # Which reads fit depends on the order in which the decompression threads finish.
         assert sorted(told[:6], key=str) == ["error"] * 3 + ["get_blob"] * 3
         assert told[6] == "append_messages"
         full = errors.from_status(response.results[told.index("error")].error)
         assert isinstance(full, errors.ReplyFullError)
 
 
-async def test_linearizable_reads_of_a_batch_ask_one_question(
+async def test_linearizable_reads_of_a_batch_share_a_read_index(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Of each replica, for all that are about it; where that fails, each of them says so."""
+    """The LINEARIZABLE reads of a batch share one read index per shard, and also its failure."""
     asked: list[int] = []
     fails = False
     read = Replica.read
@@ -151,8 +151,8 @@ async def test_linearizable_reads_of_a_batch_ask_one_question(
                 assert isinstance(told, expected)
 
 
-async def test_a_read_that_waits_holds_up_no_other_of_its_batch() -> None:
-    """The first waits here until the last was run; so they are not run in order."""
+async def test_a_waiting_read_does_not_block_the_rest_of_its_batch() -> None:
+    """Later reads of a batch run while an earlier read is waiting."""
     ran, last = [], asyncio.Event()
 
     async def get(request: account_pb2.GetAccountRequest, _: Call) -> Message:
@@ -172,7 +172,7 @@ async def test_a_read_that_waits_holds_up_no_other_of_its_batch() -> None:
     names = ["first", "second", "last"]
     for name in names:
         request.items.add(get_account=account_pb2.GetAccountRequest(account_id=name))
-    nowhere: Any = None  # no read asks for a shard
+    nowhere: Any = None  # None of these reads needs a node.
     async with asyncio.timeout(5):
         ready = await batch.Batch(services).Execute(request, Call(nowhere, 0.0))
     response = batch_pb2.ExecuteResponse.FromString(ready.SerializeToString())
@@ -180,8 +180,8 @@ async def test_a_read_that_waits_holds_up_no_other_of_its_batch() -> None:
     assert ran == ["second", "last", "first"]
 
 
-async def test_a_batch_of_bad_form_is_refused() -> None:
-    """No items, too many, or more recipients than one reply can answer."""
+async def test_an_invalid_batch_is_rejected() -> None:
+    """A batch with no items, too many items or too many recipients fails with BAD_FIELD."""
     async with running() as (_, calls):
         many = delivery_pb2.DeliverMessagesRequest(
             deliveries=[delivery(b"x", *(f"{n}" for n in range(1_000)))] * 4
@@ -195,11 +195,11 @@ async def test_a_batch_of_bad_form_is_refused() -> None:
             assert isinstance(error, errors.BadFieldError)
 
 
-# ---- the cluster
+# ---- ClusterService ------------------------------------------------------------------------------
 
 
-async def test_the_map_is_told_with_the_leaders() -> None:
-    """The whole map, or only the hints to who has it already."""
+async def test_the_cluster_map_includes_leader_hints() -> None:
+    """GetClusterMap returns the full map, or only leader hints if the client has its epoch."""
     async with running() as (node, calls):
         whole = (await calls.cluster.GetClusterMap(cluster_pb2.GetClusterMapRequest())).map
         assert [shard.id for shard in whole.shards] == list(range(SHARDS))
@@ -210,8 +210,8 @@ async def test_the_map_is_told_with_the_leaders() -> None:
         assert (hints.epoch, len(hints.nodes), len(hints.shards)) == (5, 0, 2)
 
 
-async def test_the_map_tells_who_leads_the_meta_group() -> None:
-    """From a node with a replica of it; another one does not know."""
+async def test_the_cluster_map_includes_the_meta_group_leader() -> None:
+    """Only a node that has a replica of the meta group reports that group's leader."""
     async with running() as (node, calls):
         request = cluster_pb2.GetClusterMapRequest()
         assert not (await calls.cluster.GetClusterMap(request)).map.meta.HasField("leader")
@@ -222,7 +222,7 @@ async def test_the_map_tells_who_leads_the_meta_group() -> None:
 
 
 async def test_the_map_is_watched() -> None:
-    """The map at once, then new leaders as they are learned, then the next map."""
+    """WatchClusterMap sends the current map, then leader changes, then each new map."""
     async with running() as (node, calls):
         stream = calls.cluster.WatchClusterMap(cluster_pb2.WatchClusterMapRequest())
         first = await stream.read()
@@ -243,7 +243,7 @@ async def test_the_map_is_watched() -> None:
 
 
 async def test_accounts_are_located() -> None:
-    """Where an account is or would be, with the nodes that hold it."""
+    """Locate returns the shard of an account id and the nodes that have its replicas."""
     async with running() as (_, calls):
         for account_id, shard, node in ((ALICE, 0, NODE), (ELSEWHERE, 2, OTHER_NODE)):
             request = cluster_pb2.LocateRequest(account_id=account_id)
@@ -251,8 +251,8 @@ async def test_accounts_are_located() -> None:
             assert (told.shard.id, [each.id for each in told.nodes]) == (shard, [node])
 
 
-async def test_nodes_and_shards_are_told_from_here() -> None:
-    """What this node knows; what it does not is left empty."""
+async def test_nodes_and_shards_are_listed_from_local_knowledge() -> None:
+    """ListNodes and ListShards report what this node knows and leave other fields empty."""
     async with running() as (_, calls):
         request: Any = cluster_pb2.ListNodesRequest(page_size=1)
         first = await calls.cluster.ListNodes(request)
@@ -280,7 +280,7 @@ async def test_nodes_and_shards_are_told_from_here() -> None:
 
 
 async def test_capabilities_are_what_is_served() -> None:
-    """The levels, their defaults and the limits that requests are held to."""
+    """GetCapabilities reports the allowed levels, their defaults and the request limits."""
     async with running() as (node, calls):
         told = await calls.cluster.GetCapabilities(cluster_pb2.GetCapabilitiesRequest())
         assert told.default_consistency in told.consistencies
@@ -298,7 +298,7 @@ async def test_capabilities_are_what_is_served() -> None:
 
 
 async def test_health_has_a_name_per_service() -> None:
-    """Each service of mailraft.v1 is asked for by its full name."""
+    """The health service reports each mailraft.v1 service under its full name."""
     async with running() as (_, calls):
         stub = health_pb2_grpc.HealthStub(calls.channel)
         for name in ("", "mailraft.v1.MessageService", "mailraft.v1.ClusterService"):
@@ -306,8 +306,8 @@ async def test_health_has_a_name_per_service() -> None:
             assert told.status == health_pb2.HealthCheckResponse.SERVING
 
 
-async def test_calls_run_beside_each_other() -> None:
-    """A call that waits for its commit does not hold up the next one."""
+async def test_calls_run_concurrently() -> None:
+    """A call that waits for its commit does not block a call to another shard."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
@@ -323,7 +323,7 @@ async def test_calls_run_beside_each_other() -> None:
 
 
 def results_of_node(asked: Sequence[tuple[str, bytes]]) -> list[batch_pb2.BatchResult]:
-    """As a node puts its reply together."""
+    """Return the given batch results after a node has cut them to the response size limit."""
     items = [
         batch._Item(name, None, "", reads=name == "get_blob", result=result)
         for name, result in asked
@@ -333,7 +333,7 @@ def results_of_node(asked: Sequence[tuple[str, bytes]]) -> list[batch_pb2.BatchR
 
 
 def results_of_router(asked: Sequence[tuple[str, bytes]]) -> list[batch_pb2.BatchResult]:
-    """As a router does."""
+    """Return the given batch results after a router has cut them to the response size limit."""
     requests = {
         "get_blob": batch_pb2.BatchItem(get_blob=blob_pb2.GetBlobRequest()),
         "modify_keywords": batch_pb2.BatchItem(
@@ -354,10 +354,13 @@ def results_of_router(asked: Sequence[tuple[str, bytes]]) -> list[batch_pb2.Batc
         ("read 1, change 1, read 1", "read, change, read"),
     ],
 )
-def test_a_reply_that_is_too_large_leaves_reads_out_and_changes_last(
+def test_an_oversized_response_drops_reads_before_writes(
     fit: Callable[[Sequence[tuple[str, bytes]]], list[batch_pb2.BatchResult]], asked: str, left: str
 ) -> None:
-    """What was changed is not undone by a reply that gRPC would refuse to send. In MiB."""
+    """An oversized batch response replaces read results first, and write results last.
+
+    The sizes in the parameters are in MiB.
+    """
     results = []
     for each in asked.split(", "):
         kind, _, mib = each.partition(" ")

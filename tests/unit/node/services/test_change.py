@@ -1,4 +1,4 @@
-"""Calls that change messages, mailboxes and accounts, through gRPC."""
+"""Tests of the RPCs that modify messages, mailboxes and accounts, over gRPC."""
 
 from __future__ import annotations
 
@@ -36,35 +36,35 @@ Undelete = message_service_pb2.UndeleteMessagesRequest
 
 
 class Account:
-    """Alice's, with an inbox of three messages and an empty mailbox."""
+    """Alice's account, which has an INBOX with three messages and one empty mailbox."""
 
     def __init__(self, node: FakeNode, calls: Calls, uid_validity: int) -> None:
         self.node, self.calls, self.uid_validity = node, calls, uid_validity
 
     def uids(self, *ranges: int) -> common_pb2.MessageSelector:
-        """UIDs of the inbox."""
+        """Return a selector for the given UID ranges in the INBOX."""
         uid_set = common_pb2.UidSet(mailbox_id=INBOX, uid_validity=self.uid_validity, ranges=ranges)
         return common_pb2.MessageSelector(uid_set=uid_set)
 
     async def call(self, request: Any) -> Any:
-        """Sends a request of the message service about the account."""
+        """Send a MessageService request for this account with a new request id."""
         request.account_id, request.request_id = ALICE, request_id()
         name = type(request).__name__.removesuffix("Request")
         return await getattr(self.calls.messages, name)(request)
 
     async def listed(self, mailbox_id: str) -> list[Any]:
-        """The messages of a mailbox."""
+        """Return the messages of a mailbox."""
         request = message_service_pb2.ListMessagesRequest(account_id=ALICE, mailbox_id=mailbox_id)
         return list((await self.calls.messages.ListMessages(request)).messages)
 
     async def mailbox(self, mailbox_id: str) -> mailbox_pb2.Mailbox:
-        """A mailbox as it is."""
+        """Return the current state of a mailbox."""
         request = mailbox_pb2.GetMailboxRequest(account_id=ALICE, mailbox_id=mailbox_id)
         response: mailbox_pb2.GetMailboxResponse = await self.calls.mailboxes.GetMailbox(request)
         return response.mailbox
 
     async def update(self, mailbox: mailbox_pb2.Mailbox, *paths: str) -> mailbox_pb2.Mailbox:
-        """Changes these fields."""
+        """Update the fields of a mailbox that `paths` names, and return the result."""
         request = mailbox_pb2.UpdateMailboxRequest(
             account_id=ALICE, request_id=request_id(), mailbox=mailbox
         )
@@ -76,7 +76,7 @@ class Account:
 
 @asynccontextmanager
 async def opened() -> AsyncIterator[Account]:
-    """An account on a node that serves."""
+    """Start a node, and yield Alice's account with its messages and mailboxes."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         create = mailbox_pb2.CreateMailboxRequest(
@@ -88,12 +88,12 @@ async def opened() -> AsyncIterator[Account]:
 
 
 def ids(*names: str) -> common_pb2.MessageSelector:
-    """Messages by id."""
+    """Return a selector for the given message ids."""
     return common_pb2.MessageSelector(ids=common_pb2.MessageIds(ids=names))
 
 
 async def test_keywords_change_by_uid() -> None:
-    """Changed messages are told with UID, MODSEQ and keywords; failed ones as MODIFIED ranges."""
+    """ModifyKeywords reports changed messages in full, and failed conditions as UID ranges."""
     async with opened() as alice:
         known = (await alice.listed(INBOX))[0].modseq
         await alice.call(Modify(messages=ids(TWO), add=["Late"]))
@@ -117,8 +117,8 @@ async def test_keywords_change_by_uid() -> None:
         assert done.changed[0].modseq == inbox.highest_modseq
 
 
-async def test_ids_that_name_nothing_are_told() -> None:
-    """Whether they are of this store or not."""
+async def test_unknown_ids_are_reported() -> None:
+    """Both unknown and malformed message ids are reported in `not_found_ids`."""
     async with opened() as alice:
         nine = tokens.message_id(9)
         done = await alice.call(Modify(messages=ids("junk", nine, ONE), add=["x"]))
@@ -127,7 +127,7 @@ async def test_ids_that_name_nothing_are_told() -> None:
 
 
 async def test_messages_move_and_copy() -> None:
-    """The mappings say where each is now (COPYUID)."""
+    """Moves and copies report each message's new mailbox and UID (COPYUID)."""
     async with opened() as alice:
         moved = await alice.call(Move(messages=alice.uids(2, 3), target=TO_OTHER))
         assert [(m.message_id, m.source_uid, m.mailbox_id, m.uid) for m in moved.moved] == [
@@ -151,8 +151,8 @@ async def test_messages_move_and_copy() -> None:
         assert [each.uid for each in (await alice.call(back)).moved] == [4, 1]
 
 
-async def test_memberships_are_told_as_they_are() -> None:
-    """All that a message has, with the flag Deleted, saved time and MODSEQ of each."""
+async def test_updated_memberships_are_reported_in_full() -> None:
+    """UpdateMemberships returns all memberships of a message, as a listing would show them."""
     async with opened() as alice:
         mark = message_service_pb2.DeletedMark(mailbox_id=OTHER, deleted=True)
         done = await alice.call(Memberships(messages=ids(ONE), add=[TO_OTHER], deleted=[mark]))
@@ -164,8 +164,8 @@ async def test_memberships_are_told_as_they_are() -> None:
         assert isinstance(await refusal(alice.call(removed)), errors.LastMembershipError)
 
 
-async def test_messages_are_expunged_and_come_back() -> None:
-    """A preview changes nothing; what comes back is told as it is now."""
+async def test_messages_are_expunged_and_undeleted() -> None:
+    """An undelete preview changes nothing, and an undelete returns the restored messages."""
     async with opened() as alice:
         gone = await alice.call(Expunge(messages=alice.uids(1, 2)))
         assert (list(gone.destroyed_ids), list(gone.vanished_ranges)) == ([ONE, TWO], [1, 2])
@@ -182,9 +182,12 @@ async def test_messages_are_expunged_and_come_back() -> None:
 
 
 @pytest.mark.parametrize("walked_max", [1, 2, 2_000])
-async def test_undeleting_by_time_ends(monkeypatch: pytest.MonkeyPatch, walked_max: int) -> None:
-    """However many messages that can come back no more are before one that can, it is found by the
-    first call, and a retry of that says what it said.
+async def test_undelete_by_time_skips_expired_messages(
+    monkeypatch: pytest.MonkeyPatch, walked_max: int
+) -> None:
+    """An undelete by time finds a recoverable message behind any number of expired ones.
+
+    A retry returns the same response.
     """
     monkeypatch.setattr(undelete, "_WALKED_MAX", walked_max)
     async with opened() as alice:
@@ -208,8 +211,8 @@ async def test_undeleting_by_time_ends(monkeypatch: pytest.MonkeyPatch, walked_m
         assert (list(rest.messages), rest.more) == ([], False)
 
 
-async def test_undeleting_by_time_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What one command does not take is told as more, also by a retry."""
+async def test_undelete_by_time_reports_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An undelete by time sets `more` if one command cannot restore everything, also on retry."""
     async with opened() as alice:
         monkeypatch.setattr(rules, "MESSAGES_PER_COMMAND_MAX", 2)
         await alice.call(Expunge(messages=alice.uids(1, 2)))
@@ -224,8 +227,8 @@ async def test_undeleting_by_time_goes_on(monkeypatch: pytest.MonkeyPatch) -> No
         assert ([each.id for each in last.messages], last.more) == ([ONE], False)
 
 
-async def test_what_is_behind_a_command_remains() -> None:
-    """UIDs that were not reached are told, and sending them again reaches the end."""
+async def test_unprocessed_uids_are_returned_as_remaining() -> None:
+    """UIDs beyond the limit of one command are returned, and can be sent in the next call."""
     async with opened() as alice:
         odd = [uid for uid in range(1, 2 * selection.PAIRS_MAX + 3, 2) for _ in "12"]
         done = await alice.call(Modify(messages=alice.uids(*odd), add=["x"]))
@@ -240,7 +243,7 @@ async def test_what_is_behind_a_command_remains() -> None:
 
 
 def test_remaining_is_cut_where_the_command_ended() -> None:
-    """Ranges before it are done, the one that it is in goes on there, later ones are whole."""
+    """The remaining UID set starts at the resume UID and includes all later ranges."""
     uid_set = common_pb2.UidSet(mailbox_id=INBOX, uid_validity=7, ranges=[1, 5, 8, 4_294_967_295])
     chosen = selection.chosen(common_pb2.MessageSelector(uid_set=uid_set))
     assert chosen.remaining(0) is None
@@ -251,7 +254,7 @@ def test_remaining_is_cut_where_the_command_ended() -> None:
 
 
 async def test_mailboxes_are_renamed_and_deleted() -> None:
-    """Only the fields of the mask change, under the etag; a deleted mailbox is not found."""
+    """UpdateMailbox changes only masked fields and checks the etag; DeleteMailbox removes it."""
     async with opened() as alice:
         other = await alice.mailbox(OTHER)
         retention = mailbox_pb2.Retention(max_messages=9, undelete_window_ms=0)
@@ -282,8 +285,8 @@ async def test_mailboxes_are_renamed_and_deleted() -> None:
         assert isinstance(await refusal(alice.mailbox(OTHER)), errors.MailboxNotFoundError)
 
 
-async def test_the_inbox_has_its_name_in_any_case() -> None:
-    """At the top, and as long as it is called so (RFC 9051 section 5.1)."""
+async def test_the_inbox_name_is_case_insensitive() -> None:
+    """No other top-level mailbox may be named INBOX in any case (RFC 9051 section 5.1)."""
     async with opened() as alice:
 
         async def create(name: str, parent_id: str = "") -> mailbox_pb2.Mailbox:
@@ -307,13 +310,13 @@ async def test_the_inbox_has_its_name_in_any_case() -> None:
         await alice.update(mailbox_pb2.Mailbox(id=INBOX, name="Posteingang"), "name")
         assert (await alice.update(to_the_top, "parent_id")).name == "Inbox"
         await alice.update(mailbox_pb2.Mailbox(id=INBOX, name="INBOX"), "name")
-        # What is called so already can be changed otherwise.
+        # A mailbox that already has the name can still be updated.
         kept = mailbox_pb2.Mailbox(id=below.id, name="Inbox", subscribed=True)
         assert (await alice.update(kept, "name", "subscribed")).subscribed
 
 
 async def test_an_inbox_below_another_mailbox_leaves_its_name_free() -> None:
-    """Nothing at the top is called so then."""
+    """After the INBOX is moved under another mailbox, a top-level "INBOX" can be created."""
     async with opened() as alice:
         await alice.update(mailbox_pb2.Mailbox(id=INBOX, parent_id=OTHER), "parent_id")
         request = mailbox_pb2.CreateMailboxRequest(
@@ -323,7 +326,7 @@ async def test_an_inbox_below_another_mailbox_leaves_its_name_free() -> None:
 
 
 async def test_accounts_are_updated_and_deleted() -> None:
-    """The undelete window is kept; deleting needs force, and answers with the last state."""
+    """UpdateAccount stores the undelete window, and a forced deletion returns the last state."""
     async with opened() as alice:
         update = account_pb2.UpdateAccountRequest(account_id=ALICE, request_id=request_id())
         update.account.undelete_window_ms = 5
@@ -346,7 +349,7 @@ async def test_accounts_are_updated_and_deleted() -> None:
 
 
 async def test_appended_messages_can_be_marked() -> None:
-    """AppendItem.deleted marks every membership."""
+    """AppendItem.deleted sets the Deleted flag on the new message's memberships."""
     async with opened() as alice:
         done = await alice.calls.append(ALICE, item(MAIL, deleted=True))
         assert [each.deleted for each in done.messages[0].memberships] == [True]
@@ -354,7 +357,7 @@ async def test_appended_messages_can_be_marked() -> None:
 
 
 async def test_a_change_can_be_retried() -> None:
-    """Under its request_id it answers the same; with other content it is REQUEST_ID_REUSED."""
+    """A retried change returns its first response, and other content gets REQUEST_ID_REUSED."""
     async with opened() as alice:
         request = Modify(
             account_id=ALICE, request_id=request_id(), messages=ids(ONE), add=["a", "B"]
@@ -370,7 +373,7 @@ async def test_a_change_can_be_retried() -> None:
 
 
 async def test_a_state_guards_every_change() -> None:
-    """if_in_state of another state refuses, whatever the call."""
+    """Every kind of message change fails with STATE_MISMATCH if `if_in_state` is stale."""
     async with opened() as alice:
         old = (await alice.calls.append(ALICE, item(MAIL))).state
         await alice.calls.append(ALICE, item(MAIL))
@@ -408,8 +411,8 @@ MALFORMED: list[tuple[Any, str]] = [
 ]
 
 
-async def test_what_is_malformed_names_its_field() -> None:
-    """BAD_FIELD, and nothing is proposed."""
+async def test_a_malformed_request_names_the_invalid_field() -> None:
+    """A malformed request fails with BAD_FIELD, names the field, and proposes nothing."""
     async with opened() as alice:
         entries = alice.node.shard_of(ALICE).entries
         for asked, field in MALFORMED:
@@ -419,8 +422,8 @@ async def test_what_is_malformed_names_its_field() -> None:
         assert alice.node.shard_of(ALICE).entries == entries
 
 
-async def test_uids_of_another_life_are_refused() -> None:
-    """UID_VALIDITY_MISMATCH tells the mailbox and its UIDVALIDITY."""
+async def test_uids_with_a_stale_uid_validity_are_rejected() -> None:
+    """A stale UIDVALIDITY fails with UID_VALIDITY_MISMATCH, which reports the current value."""
     async with opened() as alice:
         stale = alice.uids(1, 1)
         stale.uid_set.uid_validity += 1
@@ -431,8 +434,8 @@ async def test_uids_of_another_life_are_refused() -> None:
             assert error.detail.uid_validity == alice.uid_validity  # type: ignore[attr-defined]
 
 
-async def test_the_clusters_undelete_window_counts_where_nobody_else_says() -> None:
-    """From the change of the setting on; an account or a mailbox that says its own keeps that."""
+async def test_the_cluster_undelete_window_is_the_default() -> None:
+    """A change of the cluster's undelete window applies only to messages expunged afterwards."""
     async with opened() as alice:
         node = alice.node
         await alice.call(Expunge(messages=alice.uids(1, 1)))

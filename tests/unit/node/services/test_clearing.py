@@ -1,6 +1,7 @@
-"""The moment after a mailbox, or an account, of more messages than a command takes was deleted.
+"""Tests of the period in which a large deleted mailbox or account is still being removed.
 
-A step of upkeep clears 3 messages here, and none is done unless the test or a call has it done.
+In these tests a maintenance step removes 3 messages, and steps run only when a test or a call
+triggers them.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ EVER = ExpungedSince(from_ms=0)
 
 @pytest.fixture(scope="module")
 def _running() -> Iterator[OneNode]:
-    """One for all tests."""
+    """A node that all tests of this module share."""
     running = OneNode()
     running.at(time.time_ns() // 1_000_000)
     yield running
@@ -44,7 +45,7 @@ def _running() -> Iterator[OneNode]:
 
 @pytest.fixture
 def node(_running: OneNode, monkeypatch: pytest.MonkeyPatch) -> OneNode:
-    """With small steps."""
+    """The shared node, configured with small maintenance steps."""
     monkeypatch.setattr(rules, "MESSAGES_PER_COMMAND_MAX", STEP)
     monkeypatch.setattr(deleted_mailboxes, "ROWS_MAX", 2)
     monkeypatch.setattr(housekeeper, "STEPS_PER_TURN_MAX", 1)
@@ -52,7 +53,7 @@ def node(_running: OneNode, monkeypatch: pytest.MonkeyPatch) -> OneNode:
 
 
 async def append(mail: AsyncClient, name: str, box: str, sizes: Sequence[int]) -> list[str]:
-    """Messages of these sizes, in steps."""
+    """Append messages of the given sizes to a mailbox, and return their ids."""
     ids: list[str] = []
     for start in range(0, len(sizes), STEP):
         raws = [b"x" * size for size in sizes[start : start + STEP]]
@@ -61,8 +62,9 @@ async def append(mail: AsyncClient, name: str, box: str, sizes: Sequence[int]) -
 
 
 async def large_and_deleted(mail: AsyncClient, name: str, linked: int = 0) -> list[str]:
-    """Twelve messages of 1 to 12 bytes in a mailbox that was deleted just now; the first ones are
-    in the INBOX too.
+    """Fill a new mailbox with twelve messages of 1 to 12 bytes, delete it, and return their ids.
+
+    The first `linked` messages are also in the INBOX.
     """
     box = (await mail.create_mailbox(name, "large")).id
     ids = await append(mail, name, box, range(1, 13))
@@ -73,28 +75,28 @@ async def large_and_deleted(mail: AsyncClient, name: str, linked: int = 0) -> li
 
 
 async def used(mail: AsyncClient, name: str) -> tuple[int, int]:
-    """Messages and bytes, as both calls tell them."""
+    """Return an account's message and byte usage, checking that GetAccount and listings agree."""
     one = (await mail.get_account(name)).usage
     listed = [each.usage async for each in mail.list_accounts() if each.account_id == name]
     assert listed == [one]
     return one.messages, one.bytes
 
 
-# ---- what is used
+# ---- Quota usage ---------------------------------------------------------------------------------
 
 
 class Model:
-    """An account of a user who moves, links, expunges, deletes mailboxes and brings mail back."""
+    """A model of an account in which a user randomly changes messages and deletes mailboxes."""
 
     def __init__(self, mail: AsyncClient, seed: int) -> None:
         self.mail, self.name, self.chance = mail, f"model{seed}", random.Random(seed)
         self.sizes: dict[str, int] = {}
-        self.places: dict[str, set[str]] = {}  # of each message that is there
+        self.places: dict[str, set[str]] = {}  # The mailboxes of each existing message.
         self.gone: set[str] = set()
         self.boxes: list[str] = []
 
     async def act(self) -> None:
-        """One call."""
+        """Perform one random operation on the account and on the model."""
         chance, mail, name = self.chance, self.mail, self.name
         box = chance.choice(self.boxes)
         one = chance.choice(sorted(self.places)) if self.places else ""
@@ -125,12 +127,12 @@ class Model:
                 await self.undelete(ids, box)
 
     async def create(self) -> None:
-        """A mailbox more."""
+        """Create another mailbox."""
         made = await self.mail.create_mailbox(self.name, f"box{self.chance.random()}")
         self.boxes.append(made.id)
 
     async def undelete(self, asked: Sequence[str] | ExpungedSince, box: str) -> bool:
-        """Whether there is more."""
+        """Undelete messages into a mailbox, and return whether more remain."""
         reply = await self.mail.undelete_messages(self.name, asked, to=box)
         assert not reply.not_found_ids
         back = {each.id for each in reply.messages}
@@ -148,9 +150,7 @@ class Model:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_usage_and_undeletion_are_exact_at_any_moment(node: OneNode, seed: int) -> None:
-    """Whatever is still to be cleared: what counts is what is in a mailbox that is there, and all
-    that is in none can be brought back.
-    """
+    """Usage and undelete are exact at every point during the removal of deleted mailboxes."""
 
     async def run() -> None:
         model = Model(node.client, seed)
@@ -171,8 +171,8 @@ def test_usage_and_undeletion_are_exact_at_any_moment(node: OneNode, seed: int) 
     node.audit()
 
 
-def test_usage_is_told_with_a_change_of_the_account(node: OneNode) -> None:
-    """What UpdateAccount answers is what GetAccount does."""
+def test_update_account_reports_exact_usage(node: OneNode) -> None:
+    """The usage in an UpdateAccount response excludes the messages of deleted mailboxes."""
 
     async def run() -> None:
         await node.client.create_account("updated")
@@ -183,13 +183,16 @@ def test_usage_is_told_with_a_change_of_the_account(node: OneNode) -> None:
     node.wait(run())
 
 
-# ---- calls that were refused for mail that is gone
+# ---- Calls that deleted messages must not block --------------------------------------------------
 
 
-def test_new_mail_is_not_refused_for_mail_that_is_gone(
+def test_deleted_messages_do_not_cause_quota_errors(
     node: OneNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Appended, delivered, copied or uploaded; what is really too much is refused."""
+    """The messages of a deleted mailbox never cause an addition to exceed the quota.
+
+    This holds for appends, deliveries, copies and uploads. A real excess is still rejected.
+    """
     policy = cluster_pb2.LevelPolicy(allow_accepted=True)
     monkeypatch.setattr(node._node, "policy", lambda: policy)
 
@@ -222,8 +225,8 @@ def test_new_mail_is_not_refused_for_mail_that_is_gone(
     node.audit()
 
 
-def test_all_deliveries_of_one_call_find_the_room(node: OneNode) -> None:
-    """Not only the first, which has it cleared."""
+def test_all_deliveries_of_a_call_can_use_the_freed_quota(node: OneNode) -> None:
+    """All concurrent deliveries succeed, not only the one that triggers the pending removal."""
 
     async def run() -> None:
         mail = node.client
@@ -235,8 +238,8 @@ def test_all_deliveries_of_one_call_find_the_room(node: OneNode) -> None:
     node.wait(run())
 
 
-def test_an_account_whose_mail_is_gone_is_empty(node: OneNode) -> None:
-    """It can be deleted without force, and one of its name be created, right away."""
+def test_an_account_with_only_deleted_messages_is_empty(node: OneNode) -> None:
+    """An account whose messages await removal can be deleted without force and recreated."""
 
     async def run() -> None:
         mail = node.client
@@ -255,11 +258,11 @@ def test_an_account_whose_mail_is_gone_is_empty(node: OneNode) -> None:
     node.audit()
 
 
-# ---- undeletion and changes
+# ---- Undelete and the change feed ----------------------------------------------------------------
 
 
-def test_all_can_be_brought_back_at_once(node: OneNode) -> None:
-    """By id and by time, asked for only or done; `more` is said while there is more."""
+def test_messages_can_be_undeleted_right_after_a_mailbox_deletion(node: OneNode) -> None:
+    """The messages of a just-deleted mailbox can be previewed and undeleted by id or by time."""
 
     async def run() -> None:
         mail = node.client
@@ -285,16 +288,16 @@ def test_all_can_be_brought_back_at_once(node: OneNode) -> None:
     node.wait(run())
 
 
-def test_who_has_no_time_is_told_to_try_again(node: OneNode) -> None:
-    """Not that mail is lost, or that there is no room. Each try gets further."""
+def test_a_call_that_runs_out_of_time_is_retryable(node: OneNode) -> None:
+    """A call that cannot finish a pending removal gets DEADLINE_EXCEEDED, and retries progress."""
 
     async def tries(ask: Callable[[], Awaitable[T]]) -> tuple[int, T]:
         for count in range(20):
             try:
                 return count, await ask()
             except errors.DeadlineExceededError:
-                await asyncio.sleep(0.01)  # what was proposed is committed
-        raise AssertionError("it gets nowhere")
+                await asyncio.sleep(0.01)  # Let the proposed step commit.
+        raise AssertionError("the retries make no progress")
 
     async def run() -> None:
         await node.client.create_account("late")
@@ -317,8 +320,8 @@ def test_who_has_no_time_is_told_to_try_again(node: OneNode) -> None:
     node.wait(run())
 
 
-def test_changes_tell_what_became_of_each_message(node: OneNode) -> None:
-    """Who follows an account from before the deletion ends with what is there."""
+def test_the_change_feed_reports_each_removed_message(node: OneNode) -> None:
+    """A client that follows the change feed through a mailbox deletion reaches the right state."""
     mail = node.client
 
     async def begin() -> tuple[list[str], str]:

@@ -1,4 +1,4 @@
-"""What newer rules make of mail that is stored."""
+"""Tests of reparsing stored messages after the MIME parser version has changed."""
 
 import itertools
 
@@ -26,7 +26,7 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def stored(node: FakeNode, account: str) -> list[record_pb2.MessageRecord]:
-    """The records of an account's messages, live and expunged."""
+    """Return the records of an account's messages, both existing and expunged."""
     view, prefix = node.shard_of(account).view, prefix_of(account)
     first, kept = keys.message_record(prefix), keys.expunged(prefix)
     live = view.scan(first, keys.after(first[:-8]))
@@ -38,30 +38,32 @@ def stored(node: FakeNode, account: str) -> list[record_pb2.MessageRecord]:
 
 
 def subjects(node: FakeNode, account: str) -> list[str]:
-    """As they were derived."""
+    """Return the subject in the stored metadata of each message of an account."""
     derived = [message_pb2.Derived.FromString(each.derived) for each in stored(node, account)]
     return [each.envelope.subject for each in derived]
 
 
 class Derived:
-    """What leaders did, one after the other."""
+    """Creates the reparsing tasks of successive leaders, and counts their work."""
 
     def __init__(self, node: FakeNode) -> None:
-        self.count = Counter("derived", "In all.", registry=CollectorRegistry())
+        self.count = Counter(
+            "derived", "The number of reparsed messages.", registry=CollectorRegistry()
+        )
         self._node = node
 
     def leader(self) -> DeriveAgain:
-        """A new one."""
+        """Return a new reparsing task, as a newly elected leader would start it."""
         return DeriveAgain(self._node, self._node.replicas, Throttle(lambda: 0.0), self.count)
 
     def messages(self) -> int:
-        """How many were made anew."""
+        """Return the total number of messages that were reparsed."""
         [metric] = self.count.collect()
         return int(metric.samples[0].value)
 
 
-async def test_stored_mail_is_read_again() -> None:
-    """Each message once, whoever leads; live or expunged; nothing else of it changes."""
+async def test_stored_messages_are_reparsed() -> None:
+    """Each outdated message, even an expunged one, is reparsed once despite leader changes."""
     async with running() as (node, calls):
         for account in (ALICE, BOB):
             await calls.create(account)
@@ -97,8 +99,8 @@ async def test_stored_mail_is_read_again() -> None:
         assert others.items() <= view.rows.items()
 
 
-async def test_new_mail_needs_no_second_look() -> None:
-    """A shard is walked through once for each version of the rules."""
+async def test_current_messages_are_not_reparsed() -> None:
+    """A shard is scanned once per parser version, and up-to-date messages are left unchanged."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         await calls.deliver(delivery(MAILS[0], ALICE))
@@ -114,7 +116,7 @@ async def test_new_mail_needs_no_second_look() -> None:
 
 
 async def test_a_damaged_body_holds_up_nothing() -> None:
-    """Its message keeps what it has, and the others get theirs."""
+    """A message with a missing body keeps its old metadata, and the others are still reparsed."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         for raw in MAILS[:2]:

@@ -1,4 +1,4 @@
-"""Duplicates of messages, as IMAP COPY and MOVE need them."""
+"""Tests of duplicating messages, which IMAP COPY and MOVE rely on."""
 
 import pytest
 
@@ -10,7 +10,7 @@ RAW = b"Subject: one\r\n\r\ntext\r\n"
 
 @pytest.fixture
 async def mail(tmp_path):
-    """Alice has a quota of one message."""
+    """A client of a node on which alice has a quota of one message."""
     async with one_node(tmp_path) as address, AsyncClient(address, insecure=True) as client:
         await client.create_account("alice", max_messages=1)
         yield client
@@ -24,7 +24,7 @@ async def prepare(mail):
 
 
 async def test_a_copy_may_use_twice_the_quota_only_on_request(mail):
-    """A full account refuses an ordinary duplicate, and the excess is bounded."""
+    """A full account accepts a duplicate only with `exceed_quota`, and up to twice its quota."""
     message, other = await prepare(mail)
     with pytest.raises(errors.OverQuotaError):
         await mail.copy_messages("alice", [message.id], other.id, duplicate=True)
@@ -35,7 +35,7 @@ async def test_a_copy_may_use_twice_the_quota_only_on_request(mail):
 
 
 async def test_duplicates_name_the_first_message_through_later_changes(mail):
-    """The original survives a copy of the copy, a keyword change, a move and its own expunge."""
+    """`original_id` survives a copy of a copy, a flag change, a move and the original's expunge."""
     message, other = await prepare(mail)
     await mail.update_account("alice", max_messages=0)
     latest = message.id
@@ -50,7 +50,7 @@ async def test_duplicates_name_the_first_message_through_later_changes(mail):
 
 
 async def test_a_move_can_add_a_duplicate_to_a_mailbox_that_holds_the_message(mail):
-    """The moved message gets a new UID without the Deleted flag, even in a full account."""
+    """A move with `duplicate` adds a new UID without the Deleted flag, even in a full account."""
     message, other = await prepare(mail)
     await mail.update_memberships("alice", [message.id], add=[other.id], deleted={other.id: True})
     reply = await mail.move_messages(

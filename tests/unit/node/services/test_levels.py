@@ -1,4 +1,4 @@
-"""Levels of reads; accounts and mailboxes."""
+"""Tests of read consistency levels, and of listing accounts and mailboxes."""
 
 import asyncio
 from typing import Any
@@ -31,21 +31,21 @@ from mailraft.wire import errors, tokens
 INBOX = common_pb2.MAILBOX_ROLE_INBOX
 
 
-# ---- levels
+# ---- Read consistency levels ---------------------------------------------------------------------
 
 
 async def get_account(
     calls: Calls, account_id: str, options: common_pb2.ReadOptions | None = None
 ) -> account_pb2.GetAccountResponse:
-    """The cheapest read there is."""
+    """Call GetAccount, the simplest read, with the given read options."""
     request = account_pb2.GetAccountRequest(account_id=account_id, read_options=options)
     response = await calls.accounts.GetAccount(request)
     assert isinstance(response, account_pb2.GetAccountResponse)
     return response
 
 
-async def test_a_reply_says_how_it_was_served() -> None:
-    """The level with the default filled in, the replica, the index; LINEARIZABLE costs none."""
+async def test_a_response_reports_how_it_was_served() -> None:
+    """A read reports its level, replica and log index, and LINEARIZABLE adds no log entry."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         shard = node.shard_of(ALICE)
@@ -62,8 +62,8 @@ async def test_a_reply_says_how_it_was_served() -> None:
         assert isinstance(await refusal(get_account(calls, ALICE, level)), errors.NotLeaderError)
 
 
-async def test_levels_that_cannot_be_kept_are_refused() -> None:
-    """Never silently lowered: unknown, or with an option of another level."""
+async def test_invalid_read_options_are_rejected() -> None:
+    """Invalid or contradictory read options fail with BAD_FIELD instead of being weakened."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         for options in (
@@ -71,7 +71,7 @@ async def test_levels_that_cannot_be_kept_are_refused() -> None:
             read_at(common_pb2.CONSISTENCY_LOCAL, replicas=2),
             read_at(common_pb2.CONSISTENCY_LOCAL, max_staleness_ms=2),
             read_at(common_pb2.CONSISTENCY_QUORUM, max_staleness_ms=2),
-            read_at(common_pb2.CONSISTENCY_QUORUM, replicas=2),  # of one voter
+            read_at(common_pb2.CONSISTENCY_QUORUM, replicas=2),  # The shard has one voter.
             read_at(common_pb2.CONSISTENCY_BOUNDED),
             read_at(common_pb2.CONSISTENCY_BOUNDED, max_staleness_ms=3_600_001),
             common_pb2.ReadOptions(min_state="?"),
@@ -81,7 +81,7 @@ async def test_levels_that_cannot_be_kept_are_refused() -> None:
 
 
 async def test_a_replica_can_be_demanded() -> None:
-    """require_replica is served there and nowhere else, and never forwarded."""
+    """A read with `require_replica` is served only by that replica."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         own = node.shard_of(ALICE).replica.replica
@@ -93,7 +93,7 @@ async def test_a_replica_can_be_demanded() -> None:
 
 
 async def test_a_session_sees_its_own_writes() -> None:
-    """A replica behind min_state waits a little, then says so; old lives are STATE_TOO_OLD."""
+    """A read with an unreached `min_state` fails with REPLICA_LAGGING or STATE_TOO_OLD."""
     async with running() as (node, calls):
         state = tokens.decode_state((await calls.create(ALICE)).state)
         shard = node.shard_of(ALICE)
@@ -120,8 +120,8 @@ async def test_a_session_sees_its_own_writes() -> None:
             assert isinstance(error, errors.StateTooOldError)
 
 
-async def test_a_session_waits_for_what_is_on_its_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is applied within the wait is served, at the level asked."""
+async def test_a_session_read_waits_for_min_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A read succeeds if the replica reaches `min_state` while the read is waiting."""
     monkeypatch.setattr(read_levels, "CATCH_UP_MS", 5_000)
     async with running() as (_, calls):
         state = tokens.decode_state((await calls.create(ALICE)).state)
@@ -133,15 +133,16 @@ async def test_a_session_waits_for_what_is_on_its_way(monkeypatch: pytest.Monkey
         assert (await reading).state == result.state
 
 
-async def test_who_may_be_behind_denies_no_account() -> None:
-    """A session's read on a follower says "no such account" only when a quorum says so too; who
-    asks for what lies there is told that.
+async def test_a_follower_confirms_that_an_account_is_missing() -> None:
+    """A SESSION read reports a missing account only after a quorum has confirmed it.
+
+    A LOCAL read reports it without confirmation.
     """
     async with running() as (node, calls):
         error = await refusal(get_account(calls, ALICE))
         assert isinstance(error, errors.AccountNotFoundError)
         shard = node.shard_of(ALICE)
-        shard.follow(8 << 32)  # whose leader cannot be asked
+        shard.follow(8 << 32)  # This leader is unreachable.
         error = await refusal(get_account(calls, ALICE))
         assert isinstance(error, errors.NotLeaderError)
         local = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LOCAL)
@@ -149,11 +150,11 @@ async def test_who_may_be_behind_denies_no_account() -> None:
         assert isinstance(error, errors.AccountNotFoundError)
 
 
-# ---- accounts and mailboxes
+# ---- Accounts and mailboxes ----------------------------------------------------------------------
 
 
 async def test_accounts_are_listed_shard_by_shard() -> None:
-    """All that this node leads, each once, whatever the page size; others are unreachable."""
+    """ListAccounts returns each account of the led shards once, and reports unreachable shards."""
     async with running() as (node, calls):
         names = sorted(account_in(shard, f"{n}-") for shard in (0, 1) for n in range(5))
         for name in names:
@@ -175,7 +176,7 @@ async def test_accounts_are_listed_shard_by_shard() -> None:
 
 
 async def test_mailboxes_are_listed_and_found() -> None:
-    """With their counts; by id and by role."""
+    """Mailboxes are listed with their counters, and can be found by id and by role."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         await calls.append(ALICE, item(MAIL), item(MAIL), item(MAIL))

@@ -1,4 +1,4 @@
-"""A delivery to many accounts of one shard is several commands, and one delivery to its caller."""
+"""Tests of deliveries with so many recipients in one shard that they are split into commands."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ MANY = [account_in(0, f"reader{number}-") for number in range(300)]
 
 @pytest.mark.parametrize(("noise_bytes", "copies"), [(0, 3), (24_000, 2), (40_000, 1)])
 @pytest.mark.parametrize("keywords", [[], ["$list"]], ids=["usual", "with keywords"])
-async def test_each_has_the_mail_and_its_copies_are_cheap(
+async def test_a_split_delivery_reaches_all_with_few_body_copies(
     noise_bytes: int, copies: int, keywords: list[str]
 ) -> None:
-    """The larger the body, the fewer commands store it."""
+    """Every recipient gets the message, and a larger body is stored by fewer commands."""
     raw = MAIL + random.Random(1).randbytes(noise_bytes)
     sent = delivery(raw, *MANY)
     for recipient in sent.recipients:
@@ -34,8 +34,8 @@ async def test_each_has_the_mail_and_its_copies_are_cheap(
         assert sum(map(len, stored[1:])) <= COPY_BYTES_MAX * len(MANY)
 
 
-async def test_a_repetition_in_another_order_is_done_once() -> None:
-    """Its commands have other recipients then. Who was refused is tried again."""
+async def test_a_retry_in_another_order_delivers_once() -> None:
+    """A retry with reordered recipients delivers only to those that were rejected before."""
     late = MANY[150]
     first = delivery(MAIL, *MANY)
     async with running() as (_, calls):

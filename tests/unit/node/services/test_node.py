@@ -1,7 +1,9 @@
-"""A node in one process for the tests of services: real handlers behind a real gRPC server, real
-replicas and state machines, and instead of consensus and disk a loop that commits at once.
+"""An in-process node for the tests of the RPC handlers.
 
-No test is in here.
+This module contains no tests.
+
+It has real handlers behind a real gRPC server, and real replicas and state machines. Consensus and
+the disk are replaced by a fake that commits every proposal immediately.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ from mailraft.wire.slots import SLOTS, slot_of
 
 NODE = 7
 OTHER_NODE = 8
-SHARDS = 3  # the last one has its replica on the other node only
+SHARDS = 3  # The last shard has its only replica on the other node.
 HERE = (0, 1)
 START_MS = 1_750_000_000_000
 MAIL = (
@@ -55,12 +57,12 @@ _numbers = iter(range(1, 1 << 60))
 
 
 def request_id(time_ms: int = START_MS) -> bytes:
-    """A UUIDv7 (RFC 9562 section 5.7), another one each time."""
+    """Return a new, unique UUIDv7 (RFC 9562 section 5.7) with the given timestamp."""
     return time_ms.to_bytes(6) + b"\x70\x00\x80" + next(_numbers).to_bytes(7)
 
 
 class FakeShard:
-    """One replica that leads, and commits whatever is proposed at the next turn of the loop."""
+    """A leader replica whose proposals are committed in the next event loop iteration."""
 
     def __init__(self, group: int) -> None:
         self.view = DictView()
@@ -68,9 +70,9 @@ class FakeShard:
         self.stalled = False
         self.entries = 0
         self.heard_s = 0.0
-        self.others: dict[int, int] = {}  # voter -> durable index
+        self.others: dict[int, int] = {}  # The durable log index of each other voter.
         self.silent: set[int] = set()
-        self.positions: list[Position] = []  # that others tell
+        self.positions: list[Position] = []  # The positions that the other voters report.
         self.watched = False
         self._last = 1
         self.replica = Replica(
@@ -85,7 +87,7 @@ class FakeShard:
         )
         self.lead()
 
-    # ---- Standing: this replica and those of `others` are voters
+    # ---- The state of the Raft group, whose voters are this replica and `others` -----------------
 
     def leader_heard_s(self) -> float:
         return self.heard_s
@@ -104,10 +106,10 @@ class FakeShard:
     def watch_disks(self) -> None:
         self.watched = True
 
-    # ---- for tests
+    # ---- Controls for tests ----------------------------------------------------------------------
 
     def position(self, **changes: Any) -> Position:
-        """How far this replica is, or another that differs in this."""
+        """Return this replica's log position, with the given fields replaced."""
         replica = self.replica
         own = Position(
             replica.replica,
@@ -119,7 +121,7 @@ class FakeShard:
         return dataclasses.replace(own, **changes)
 
     def on_disk(self, other: int, index: int) -> None:
-        """Another voter has it on disk, and says so."""
+        """Simulate another voter reporting that its log is durable up to `index`."""
         self.others[other] = index
         self.watched = self.replica.on_durable(self.durable())
 
@@ -137,7 +139,7 @@ class FakeShard:
         if not self.stalled and (read := self.replica.next_read()) is not None:
             if self.replica.leadership.leading:
                 self.replica.read_ready(read, self.replica.applied_index)
-            else:  # as when the leader cannot be asked
+            else:  # Simulate an unreachable leader.
                 self.replica.read_refused(read)
         while not self.stalled and (proposed := self.replica.next_entry()) is not None:
             self._last += 1
@@ -155,7 +157,7 @@ class FakeShard:
 
 
 class FakeCluster:
-    """Implements ClusterView."""
+    """A fake ClusterView with a fixed cluster map."""
 
     cluster_id = "test-cluster"
     node = NODE
@@ -163,7 +165,7 @@ class FakeCluster:
     feature_level = feature_levels.LEVEL
 
     def remember_level(self, level: int) -> None:
-        """It has no folder."""
+        """Do nothing, because the fake has no data directory."""
 
     def peers(self) -> list[Peer]:
         return []
@@ -178,20 +180,20 @@ class FakeCluster:
         return 1
 
     def members(self, _: int) -> None:
-        """It knows of no group."""
+        """Return None, because the fake knows no Raft groups."""
 
     def is_new(self, _: int) -> bool:
         return False
 
     def adopted(self) -> None:
-        """This map stays."""
+        """Do nothing, because the fake's cluster map never changes."""
 
     async def wait_newer(self, _: int, timeout_s: float) -> None:
         await asyncio.sleep(timeout_s)
 
 
 class FakeNode:
-    """Implements Shards and Maps."""
+    """A fake node that implements the Shards and Maps interfaces."""
 
     node_name = "node-7"
 
@@ -208,7 +210,7 @@ class FakeNode:
     def replica_for_account(self, account_id: str) -> Replica:
         group = self.cluster.shard_of_slot(slot_of(account_id))
         if group not in self.shards:
-            raise errors.StaleRouteError(f"shard {group} is not here")
+            raise errors.StaleRouteError(f"shard {group} has no replica on this node")
         return self.shards[group].replica
 
     def replicas(self) -> Iterable[Replica]:
@@ -252,7 +254,7 @@ class FakeNode:
         command.undelete_window_ms = self.map.policy.undelete_window_ms
 
     def admit(self, replica: Replica, command: command_pb2.Command) -> None:
-        """There is room."""
+        """Admit every command, as if the disk had unlimited free space."""
 
     def current(self) -> cluster_pb2.ClusterMap:
         return self.map
@@ -260,13 +262,13 @@ class FakeNode:
     async def wait_newer(self, epoch: int, timeout_s: float) -> None:
         await asyncio.sleep(min(timeout_s, 0.02))
 
-    # ---- for tests
+    # ---- Helpers for tests -----------------------------------------------------------------------
 
     def shard_of(self, account_id: str) -> FakeShard:
         return self.shards[self.cluster.shard_of_slot(slot_of(account_id))]
 
     def rows(self) -> dict[int, dict[bytes, bytes]]:
-        """All that is stored, to see that nothing was."""
+        """Return a copy of all account rows by shard, to check that a call changed nothing."""
         clock = b"\xff\xff"
         return {
             group: {key: value for key, value in shard.view.rows.items() if key[:2] != clock}
@@ -275,7 +277,7 @@ class FakeNode:
 
 
 def account_in(shard: int, name: str = "user") -> str:
-    """An account id that lives in a shard."""
+    """Return an account id that hashes to the given shard."""
     return next(
         account_id
         for account_id in (f"{name}{number}" for number in range(10_000))
@@ -287,7 +289,7 @@ ALICE, BOB, ELSEWHERE = account_in(0, "alice"), account_in(1, "bob"), account_in
 
 
 def stub(channel: grpc.aio.Channel, module: Any, name: str) -> Any:
-    """As the generated stub of a service, for the calls that take one request."""
+    """Return a stub for the methods of a service that take a single request."""
     service = module.DESCRIPTOR.services_by_name[name]
     methods = SimpleNamespace()
     for method in service.methods:
@@ -307,7 +309,7 @@ def stub(channel: grpc.aio.Channel, module: Any, name: str) -> Any:
 
 
 class Calls:
-    """Stubs of every service, and the calls that most tests begin with."""
+    """The stubs of all services, with shortcuts for the calls that most tests need."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.accounts = stub(channel, account_pb2, "AccountService")
@@ -331,7 +333,7 @@ class Calls:
         return response
 
     async def deliver(self, *deliveries: delivery_pb2.Delivery) -> list[Any]:
-        """The results, by delivery."""
+        """Send deliveries in one call, and return the recipient results of each delivery."""
         request = delivery_pb2.DeliverMessagesRequest(deliveries=deliveries)
         response = await self.messages.DeliverMessages(request)
         return [list(each.recipients) for each in response.results]
@@ -347,13 +349,13 @@ class Calls:
         return response
 
     async def fetch(self, account_id: str, message_id: str) -> bytes:
-        """The whole message, as DownloadBlob sends it."""
+        """Download a complete message with DownloadBlob."""
         request = blob_pb2.DownloadBlobRequest(account_id=account_id, message_id=message_id)
         return b"".join([part.chunk.data async for part in self.blobs.DownloadBlob(request)])
 
 
 def delivery(raw: bytes, *recipients: str, request: bytes = b"") -> delivery_pb2.Delivery:
-    """One mail for some accounts' inboxes."""
+    """Return a delivery of one message to the INBOX of each recipient."""
     return delivery_pb2.Delivery(
         request_id=request or request_id(),
         content=delivery_pb2.Content(raw=raw),
@@ -362,18 +364,18 @@ def delivery(raw: bytes, *recipients: str, request: bytes = b"") -> delivery_pb2
 
 
 def item(raw: bytes, **fields: Any) -> delivery_pb2.AppendItem:
-    """One message to append."""
+    """Return an AppendItem with the given raw content."""
     return delivery_pb2.AppendItem(content=delivery_pb2.Content(raw=raw), **fields)
 
 
 async def refusal(call: Any) -> errors.MailraftError:
-    """The error that a call ends with; it must carry its ErrorInfo."""
+    """Await a call that must fail, and return its API error, which must have an ErrorInfo."""
     try:
         await call
     except grpc.aio.AioRpcError as error:
         failed = error
     else:
-        raise AssertionError("the call was answered")
+        raise AssertionError("the call succeeded but was expected to fail")
     told = errors.from_rpc_error(failed)
     assert told.reason, f"no ErrorInfo: {failed}"
     assert told.code is failed.code()
@@ -381,7 +383,7 @@ async def refusal(call: Any) -> errors.MailraftError:
 
 
 async def pages(call: Any, request: Any) -> list[Any]:
-    """Every page of a listing."""
+    """Call a paginated RPC until its last page, and return all responses."""
     found = []
     while True:
         response = await call(request)
@@ -393,7 +395,10 @@ async def pages(call: Any, request: Any) -> list[Any]:
 
 @asynccontextmanager
 async def running() -> AsyncIterator[tuple[FakeNode, Calls]]:
-    """A node that serves, and its caller. How far a page gets does not depend on the machine."""
+    """Start a fake node, and yield it with its stubs.
+
+    Time slices are made very long so that page boundaries do not depend on the machine's speed.
+    """
     with patch.object(steps, "STEP_S", 60.0):
         async with _running() as found:
             yield found
@@ -416,7 +421,7 @@ async def _running() -> AsyncIterator[tuple[FakeNode, Calls]]:
 
 
 def read_at(level: common_pb2.Consistency.ValueType, **more: Any) -> common_pb2.ReadOptions:
-    """ReadOptions with a level, known or not."""
+    """Return ReadOptions with the given consistency level, which may be an invalid value."""
     return common_pb2.ReadOptions(consistency=level, **more)
 
 

@@ -37,7 +37,10 @@ BIG = bytes(range(256)) * 3_000 + b"end"  # 768,003 bytes
 
 
 async def filled(calls: Calls, count: int) -> list[str]:
-    """An account with mails, in UID order; received times run against the UIDs."""
+    """Create an account with `count` messages, and return their ids in UID order.
+
+    The received times descend as the UIDs ascend.
+    """
     await calls.create(ALICE)
     items = [item(MAIL + b"%d" % n, internal_time_ms=1_000 * (count - n)) for n in range(count)]
     done = await calls.append(ALICE, *items)
@@ -56,7 +59,7 @@ async def filled(calls: Calls, count: int) -> list[str]:
 async def test_a_mailbox_is_listed_page_by_page(
     order: message_pb2.MessageOrder.ValueType, ascending: bool
 ) -> None:
-    """Every message once, in the order asked, while mail arrives between the pages."""
+    """A paged listing returns each message once and in order, even if messages arrive meanwhile."""
     async with running() as (_, calls):
         ids = await filled(calls, 7)
         request = List(account_id=ALICE, mailbox_role=INBOX, order=order, page_size=3)
@@ -72,9 +75,10 @@ async def test_a_mailbox_is_listed_page_by_page(
 
 
 async def test_a_listing_can_begin_anywhere() -> None:
-    """start_uid and start_time_ms are inclusive, in the direction of the order."""
+    """`start_uid` and `start_time_ms` are inclusive and follow the direction of the sort order."""
     async with running() as (_, calls):
-        ids = await filled(calls, 5)  # UIDs 1..5, received at 5000..1000
+        # The UIDs are 1 to 5, and the received times are 5000 down to 1000.
+        ids = await filled(calls, 5)
         cases: tuple[tuple[Any, dict[str, Any], list[str]], ...] = (
             (message_pb2.MESSAGE_ORDER_UID_ASC, {"start_uid": 4}, ids[3:]),
             (message_pb2.MESSAGE_ORDER_UID_ASC, {"start_uid": 0}, ids),
@@ -89,8 +93,8 @@ async def test_a_listing_can_begin_anywhere() -> None:
             assert [each.id for each in page.messages] == expected, (order, start)
 
 
-async def test_views_tell_more_and_more() -> None:
-    """BASIC has no derived, ENVELOPE the header, FULL also the attachment guess."""
+async def test_larger_views_include_more_metadata() -> None:
+    """BASIC has no parsed metadata, ENVELOPE adds the envelope, and FULL adds `has_attachment`."""
     raw = MAIL.replace(b"\r\n\r\n", b"\r\nContent-Type: multipart/mixed; boundary=x\r\n\r\n")
     async with running() as (_, calls):
         await calls.create(ALICE)
@@ -114,7 +118,7 @@ async def test_views_tell_more_and_more() -> None:
 
 
 async def test_many_messages_are_fetched_by_id_or_uid() -> None:
-    """In the order asked, missing ones named; what does not fit a reply is continued."""
+    """BatchGetMessages returns messages in the requested order and reports missing ids."""
     async with running() as (_, calls):
         ids = await filled(calls, 5)
         asked = [ids[3], "Mzzzz", "nonsense", ids[0]]
@@ -133,7 +137,7 @@ async def test_many_messages_are_fetched_by_id_or_uid() -> None:
 
 
 async def test_replies_stay_small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A page ends early where its reply would be too large, and the next one goes on from there."""
+    """A page ends early at the response size limit, and the next page continues from there."""
     async with running() as (_, calls):
         ids = await filled(calls, 9)
         monkeypatch.setattr(base, "REPLY_MAX_BYTES", 150)
@@ -155,7 +159,7 @@ async def test_replies_stay_small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_uids_are_listed_as_ranges() -> None:
-    """Pairs, continued by a token, with the UIDNEXT of the same state."""
+    """ListUids returns a mailbox's UIDs as ranges, together with its UIDNEXT."""
     async with running() as (_, calls):
         await filled(calls, 4)
         request = message_service_pb2.ListUidsRequest(account_id=ALICE, mailbox_role=INBOX)
@@ -178,7 +182,7 @@ async def test_uids_are_listed_as_ranges() -> None:
     ],
 )
 async def test_a_range_is_a_slice(offset: int, length: int) -> None:
-    """Whatever range is asked for, in one call or as a stream of checked chunks."""
+    """GetBlob and DownloadBlob return exactly the requested byte range of a message."""
     expected = BIG[offset:][: length or None]
     async with running() as (_, calls):
         await calls.create(ALICE)
@@ -206,10 +210,8 @@ async def test_a_range_is_a_slice(offset: int, length: int) -> None:
         assert b"".join(part.chunk.data for part in parts[1:]) == expected
 
 
-async def test_compressed_bytes_are_sent_as_they_lie() -> None:
-    """With accept_zstd the whole blob comes as the frame that is stored, if the caller has the
-    dictionary that it was made with.
-    """
+async def test_compressed_bytes_are_sent_as_stored() -> None:
+    """With `accept_zstd`, GetBlob returns the stored frame if the client has its dictionary."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         for raw, dictionary in ((MAIL * 10, 1), (MAIL * 1_000, 0)):
@@ -219,7 +221,7 @@ async def test_compressed_bytes_are_sent_as_they_lie() -> None:
             request.accept_zstd = True
             content = (await calls.blobs.GetBlob(request)).content
             assert content.WhichOneof("encoding") == ("raw" if dictionary else "zstd")
-            request.accept_dictionary = 7  # of a newer client
+            request.accept_dictionary = 7  # A newer client may know more dictionaries.
             zstd = (await calls.blobs.GetBlob(request)).content.zstd
             assert zstd.dictionary == dictionary
             assert bodies.open_zstd(zstd.data, zstd.size_bytes, dictionary) == raw
@@ -228,8 +230,8 @@ async def test_compressed_bytes_are_sent_as_they_lie() -> None:
 
 
 @pytest.mark.parametrize("damage", ["bit", "cut", "gone"])
-async def test_damaged_bytes_are_never_handed_out(damage: str) -> None:
-    """BLOB_CORRUPT names the blob and the replica, before a byte is sent."""
+async def test_corrupt_bytes_are_never_returned(damage: str) -> None:
+    """A corrupt or missing body fails with BLOB_CORRUPT before any of its bytes are sent."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         [[stored]] = await calls.deliver(delivery(MAIL * 100, ALICE))
@@ -253,7 +255,7 @@ async def test_damaged_bytes_are_never_handed_out(damage: str) -> None:
 
 
 async def test_no_call_returns_bytes_of_another_account() -> None:
-    """A blob_id or message_id opens nothing elsewhere: it is as if there were none."""
+    """The blob id or message id of another account is reported as not found."""
     async with running() as (_, calls):
         other = account_in(0, "other")
         await calls.create(ALICE)
@@ -265,8 +267,8 @@ async def test_no_call_returns_bytes_of_another_account() -> None:
         assert isinstance(await refusal(calls.blobs.GetBlob(by_id)), errors.MessageNotFoundError)
 
 
-async def test_reads_that_are_refused() -> None:
-    """Each with its own reason and, where it is a field's fault, the field."""
+async def test_invalid_reads_are_rejected() -> None:
+    """Each kind of invalid read request fails with its specific error."""
     async with running() as (_, calls):
         [message, *_] = await filled(calls, 3)
         listed = await calls.messages.ListMessages(
@@ -356,7 +358,7 @@ async def test_reads_that_are_refused() -> None:
 
 
 async def test_metadata_must_name_the_account() -> None:
-    """x-mailraft-account, on which a proxy decided, and field 1 are the same account."""
+    """A request is rejected unless its x-mailraft-account metadata matches its account id."""
     async with running() as (_, calls):
         name = account_in(0, "a%ü ")
         await calls.create(name)
@@ -373,7 +375,7 @@ async def test_metadata_must_name_the_account() -> None:
 
 
 async def test_a_long_page_ends_where_its_reply_is_full(monkeypatch):
-    """Within one of its steps, and between two."""
+    """A long page is cut exactly at the response size limit, within or between its chunks."""
     async with running() as (_, calls):
         await filled(calls, 250)
         request = List(account_id=ALICE, mailbox_role=INBOX, page_size=1_000)

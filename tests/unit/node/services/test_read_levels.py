@@ -1,4 +1,4 @@
-"""Reads of the freshest among n replicas, and reads of a bounded age."""
+"""Tests of the QUORUM and BOUNDED read consistency levels."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ VOTERS = (1, 2, 3)
 OTHERS = (8 << 32 | 1, 9 << 32 | 1)
 
 
-# ---- the rule of QUORUM
+# ---- When a QUORUM read is complete --------------------------------------------------------------
 
 
 def at(replica: int, applied: int, last: int, version: int = 1, **more: Any) -> Position:
-    """A replica of three voters."""
+    """Return the log position of one replica in a group of three voters."""
     voters = VOTERS if version == 1 else (2, 3, 4)
     return dataclasses.replace(
         Position(replica, applied, last, version, voters),
@@ -51,13 +51,13 @@ def at(replica: int, applied: int, last: int, version: int = 1, **more: Any) -> 
     ("positions", "index", "proven"),
     [
         ([at(1, 5, 5), at(2, 4, 5)], 5, True),
-        ([at(1, 5, 5), at(2, 5, 6)], 5, False),  # entry 6 may have been acknowledged
-        ([at(1, 5, 5), at(2, 5, 6)], 6, True),  # ... and has been applied since
-        ([at(1, 5, 5)], 5, False),  # no majority
-        ([at(1, 5, 5), at(1, 5, 5)], 5, False),  # one voter, asked twice
-        ([at(1, 5, 5), at(9, 5, 5)], 5, False),  # 9 is no voter
-        ([at(1, 5, 5), at(2, 5, 5, amnesic=True)], 5, False),  # it may have forgotten
-        ([at(2, 5, 5), at(3, 5, 5, version=2)], 5, False),  # other majorities count by now
+        ([at(1, 5, 5), at(2, 5, 6)], 5, False),  # Entry 6 may have been acknowledged.
+        ([at(1, 5, 5), at(2, 5, 6)], 6, True),  # Entry 6 has been applied since.
+        ([at(1, 5, 5)], 5, False),  # One voter is not a majority.
+        ([at(1, 5, 5), at(1, 5, 5)], 5, False),  # The same voter responded twice.
+        ([at(1, 5, 5), at(9, 5, 5)], 5, False),  # Replica 9 is not a voter.
+        ([at(1, 5, 5), at(2, 5, 5, amnesic=True)], 5, False),  # It may have lost entries.
+        ([at(2, 5, 5), at(3, 5, 5, version=2)], 5, False),  # The configuration has changed.
         ([at(1, 5, 5), at(2, 5, 5), at(3, 5, 5)], 5, True),
     ],
     ids=str,
@@ -65,27 +65,27 @@ def at(replica: int, applied: int, last: int, version: int = 1, **more: Any) -> 
 def test_when_a_read_is_complete(
     positions: Sequence[Position], index: int, *, proven: bool
 ) -> None:
-    """Of three voters. Each case that is not proven lacks one part of the proof."""
+    """A QUORUM read is complete only if a majority of the voters has no later log entries."""
     assert covers(positions, index) is proven
 
 
 def test_the_freshest_has_applied_most() -> None:
-    """However long another's log is."""
+    """The freshest replica is the one with the highest applied index, not the longest log."""
     assert freshest([at(1, 4, 9), at(2, 5, 5), at(3, 3, 9)]).replica == 2
 
 
-# ---- QUORUM
+# ---- QUORUM reads --------------------------------------------------------------------------------
 
 
 def with_others(shard: FakeShard, **of_first: Any) -> None:
-    """Two more voters, as far as this one, or the first of them as told."""
+    """Add two voters at this replica's position, and override fields of the first one."""
     shard.others = dict.fromkeys(OTHERS, 1)
     shard.positions = [shard.position(replica=other) for other in OTHERS]
     shard.positions[0] = dataclasses.replace(shard.positions[0], **of_first)
 
 
 async def test_a_quorum_read_needs_no_leader() -> None:
-    """It asks a majority, or as many as it is told, and says so."""
+    """A QUORUM read works without a leader, and reports how many replicas it consulted."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         shard = node.shard_of(ALICE)
@@ -97,8 +97,8 @@ async def test_a_quorum_read_needs_no_leader() -> None:
             assert (served.replicas, served.complete) == (replicas, replicas > 1)
 
 
-async def test_a_quorum_read_that_lacks_replicas_is_refused() -> None:
-    """Never served from fewer than it was asked to."""
+async def test_a_quorum_read_that_lacks_replicas_is_rejected() -> None:
+    """A QUORUM read fails with QUORUM_UNAVAILABLE if too few replicas respond."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         shard = node.shard_of(ALICE)
@@ -109,8 +109,8 @@ async def test_a_quorum_read_that_lacks_replicas_is_refused() -> None:
         assert (error.detail.needed, error.detail.reachable) == (2, 1)
 
 
-async def test_a_quorum_read_waits_for_what_another_has(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A little; then it names the one to ask."""
+async def test_a_quorum_read_waits_for_a_fresher_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A lagging replica waits briefly to catch up, and otherwise names a fresher replica."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         shard = node.shard_of(ALICE)
@@ -126,8 +126,8 @@ async def test_a_quorum_read_waits_for_what_another_has(monkeypatch: pytest.Monk
         assert (served.index, served.complete) == (3, True)
 
 
-async def test_a_quorum_read_tells_when_it_may_lack_something() -> None:
-    """Another's log ends behind what is applied: what is there may have been acknowledged."""
+async def test_a_quorum_read_reports_when_it_may_be_incomplete() -> None:
+    """A QUORUM read is marked incomplete if another voter's log extends past the applied index."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         with_others(node.shard_of(ALICE), last_index=9)
@@ -135,11 +135,11 @@ async def test_a_quorum_read_tells_when_it_may_lack_something() -> None:
         assert not served.complete
 
 
-# ---- age and BOUNDED
+# ---- Staleness and BOUNDED reads -----------------------------------------------------------------
 
 
 class Clock:
-    """A replica's, that is set."""
+    """A manually advanced clock that replaces the clock of a replica."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, replica: Replica) -> None:
         self.now_s = 1_000.0
@@ -147,15 +147,17 @@ class Clock:
 
 
 async def answer_read(replica: Replica, index: int) -> None:
-    """The question that waits is answered with this index."""
+    """Complete the replica's pending read index request with `index`."""
     await asyncio.sleep(0)
     token = replica.next_read()
     assert token is not None
     replica.read_ready(token, index)
 
 
-async def test_the_age_counts_from_when_a_quorum_was_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not from when it answered, nor before what it told is applied; leading proves nothing."""
+async def test_staleness_counts_from_the_read_index_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A replica's staleness counts from its last read index request, once that index is applied."""
     replica = new_replica()
     clock = Clock(monkeypatch, replica)
     assert replica.age_ms() >= 2**31 * 1_000
@@ -167,12 +169,14 @@ async def test_the_age_counts_from_when_a_quorum_was_asked(monkeypatch: pytest.M
     replica.read_ready(token, 11)
     assert replica.age_ms() >= 2**31 * 1_000
     apply(replica, 11)
-    assert (await reading).age_ms == 0  # when it began
+    assert (await reading).age_ms == 0  # The age is relative to the start of the read.
     assert replica.age_ms() == 3_000
 
 
-async def test_a_bounded_read_asks_only_when_it_must(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Within the bound it is served at once, and past half of it finds out for the next."""
+async def test_a_bounded_read_requests_a_read_index_only_when_needed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A BOUNDED read within its bound does not wait, and refreshes once half the bound is used."""
     replica = new_replica(leader=8, leading=False)
     clock = Clock(monkeypatch, replica)
     first = asyncio.create_task(replica.read(BOUNDED, deadline_s=2_000, max_age_ms=1_000))
@@ -187,10 +191,10 @@ async def test_a_bounded_read_asks_only_when_it_must(monkeypatch: pytest.MonkeyP
     assert replica.age_ms() == 0
 
 
-async def test_a_bounded_read_is_refused_when_nobody_can_tell(
+async def test_a_bounded_read_fails_when_too_stale_without_a_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Past its bound and without a leader; within it, it is served until then."""
+    """Without a leader, BOUNDED reads succeed until the bound is exceeded and then fail."""
     replica = new_replica(leader=8, leading=False)
     clock = Clock(monkeypatch, replica)
     first = asyncio.create_task(replica.read(BOUNDED, deadline_s=2_000, max_age_ms=1_000))
@@ -206,8 +210,10 @@ async def test_a_bounded_read_is_refused_when_nobody_can_tell(
     assert refused.value.detail.age_ms == 1_001
 
 
-async def test_a_local_read_finds_out_its_age_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It never waits, and asks at most once in a while."""
+async def test_a_local_read_refreshes_staleness_in_the_background(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A LOCAL read never waits, and triggers at most one staleness refresh per interval."""
     replica = new_replica(leader=8, leading=False)
     clock = Clock(monkeypatch, replica)
     assert (await replica.read(LOCAL, deadline_s=2_000)).age_ms >= 2**31 * 1_000
@@ -224,7 +230,7 @@ async def test_a_local_read_finds_out_its_age_for_the_next(monkeypatch: pytest.M
 
 
 async def test_a_write_proves_its_leader_current(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As of when it came; under load no leader has to ask how old it is."""
+    """A committed write resets the leader's staleness to the time at which it was proposed."""
     replica = new_replica()
     clock = Clock(monkeypatch, replica)
     writing = asyncio.create_task(replica.propose("command", deadline_s=2_000))

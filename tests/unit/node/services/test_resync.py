@@ -1,5 +1,7 @@
-"""Invariant 18, the second half: after a restore into another cluster whoever still has something
-of the old one is told so by every call that takes it, and never given an answer of another life.
+"""Tests of invariant 18 after a restore into another cluster.
+
+Every call that receives a state token, UID or etag from the old cluster must reject it, instead of
+answering from the new incarnation of the account.
 """
 
 from __future__ import annotations
@@ -37,8 +39,9 @@ INBOX = common_pb2.MAILBOX_ROLE_INBOX
 
 
 def restored(node: FakeNode) -> None:
-    """What a restore into another cluster makes of the account: a later incarnation, in which every
-    mailbox has another UIDVALIDITY. All else is as it was, so that nothing else can tell.
+    """Simulate a restore into another cluster: a later incarnation with new UIDVALIDITY values.
+
+    Everything else is left unchanged, so that only these values can reveal the restore.
     """
     view, prefix = node.shard_of(ALICE).view, prefix_of(ALICE)
     account = record_pb2.AccountRecord.FromString(view.rows[keys.account_record(prefix)])
@@ -52,7 +55,7 @@ def restored(node: FakeNode) -> None:
 
 
 class Known:
-    """What a client remembers."""
+    """The tokens, etags and mailbox data that a client has cached."""
 
     state: str
     mailbox: mailbox_pb2.Mailbox
@@ -71,7 +74,7 @@ class Known:
         self.account_etag = account.account.etag
 
     def asked(self, calls: Calls) -> dict[str, tuple[Awaitable[Any], type[Exception]]]:
-        """Every call that takes something that was known, and what it is refused with."""
+        """Return, by description, each call that uses cached data and the error it must raise."""
         uid_set = common_pb2.UidSet(
             mailbox_id=self.mailbox.id, uid_validity=self.mailbox.uid_validity, ranges=[1, 2]
         )
@@ -137,7 +140,7 @@ class Known:
                 ),
                 errors.UidValidityMismatchError,
             ),
-            "a mailbox' etag": (
+            "a mailbox etag": (
                 mailboxes.UpdateMailbox(
                     mailbox_pb2.UpdateMailboxRequest(
                         mailbox=self.mailbox,
@@ -157,8 +160,8 @@ class Known:
 
 
 @pytest.mark.parametrize("more", [0, 5])
-async def test_who_knows_the_old_cluster_is_told_to_begin_anew(more: int) -> None:
-    """Also when the old one was further than the backup: its states and UIDs are above."""
+async def test_a_client_of_the_old_cluster_must_resynchronize(more: int) -> None:
+    """After a restore, all cached client state is rejected, even if it is newer than the backup."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         await calls.append(ALICE, item(b"one"), item(b"two"))
@@ -176,7 +179,7 @@ async def test_who_knows_the_old_cluster_is_told_to_begin_anew(more: int) -> Non
         for what, (call, expected) in known.asked(calls).items():
             error = await refusal(call)
             assert isinstance(error, expected), (what, error)
-        assert node.rows() == before, "a refused call changed something"
+        assert node.rows() == before, "a rejected call changed the state"
         async with watching(calls) as stream:
             await stream.subscribe(ALICE, known.state)
             assert await stream.end() == (ALICE, errors.StateTooOldError.reason)

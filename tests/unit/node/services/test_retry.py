@@ -1,4 +1,4 @@
-"""Retries that come when what they name is gone."""
+"""Tests of retries that arrive after the blob they reference has been deleted."""
 
 from __future__ import annotations
 
@@ -21,17 +21,15 @@ WINDOW_MS = 1_000
 
 
 async def upkeep(node: FakeNode) -> None:
-    """Two hours later, with all done that was due."""
-    for _ in range(2):  # what is let go has its grace time
+    """Advance the clock by some hours, and run all maintenance that becomes due."""
+    for _ in range(2):  # The second round collects bodies whose grace period has ended.
         node.time_ms += rules.FORGET_STEP_MS + rules.BODY_GRACE_MS
         while await keeper(node, node.time_ms).turn():
             pass
 
 
-async def test_a_retry_by_blob_id_answers_when_the_blob_is_gone() -> None:
-    """As the first time, and still REQUEST_ID_REUSED for other content; who comes first is told
-    that there is no such blob.
-    """
+async def test_a_retry_by_blob_id_succeeds_after_the_blob_is_deleted() -> None:
+    """A retry gets its original response after its blob is deleted, but a new request fails."""
     async with running() as (node, calls):
         node.map.policy.undelete_window_ms = WINDOW_MS
         await calls.create(ALICE)

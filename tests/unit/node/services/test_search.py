@@ -27,7 +27,7 @@ DAY_MS = 24 * 3600 * 1000
 
 
 def mail(number: int, subject: str, sender: str = "Ann <ann@example.org>", **more: str) -> bytes:
-    """A mail whose Date is `number` days after 2025-06-01."""
+    """Return a message whose Date is `number` days after 2025-06-01."""
     fields = {"From": sender, "To": "bob@example.org", "Subject": subject, **more}
     fields["Date"] = f"Sun, {number + 1:02d} Jun 2025 12:00:00 +0000"
     header = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
@@ -35,7 +35,7 @@ def mail(number: int, subject: str, sender: str = "Ann <ann@example.org>", **mor
 
 
 MAILS = {
-    # name: (mail, received day, keywords)
+    # Each value is the raw message, the day it was received, and its keywords.
     "lunch": (mail(1, "Lunch on Friday"), 9, ["$seen"]),
     "reply": (mail(2, "Re: [list] lunch on friday", "Zoe <zoe@example.org>"), 8, []),
     "invoice": (mail(3, "Rechnung für Möbel", "<billing@shop.test>"), 7, ["$seen", "$flagged"]),
@@ -49,7 +49,11 @@ MAILS = {
 
 
 async def filled(calls: Calls) -> tuple[dict[str, str], str, str]:
-    """Names by id; the ids of the INBOX and of another mailbox, which "lists" is in, too."""
+    """Create an account with the sample messages.
+
+    Returns the message names by id, the id of the INBOX, and the id of a second mailbox that also
+    contains "lists".
+    """
     await calls.create(ALICE)
     made = await calls.mailboxes.CreateMailbox(
         mailbox_pb2.CreateMailboxRequest(
@@ -74,17 +78,17 @@ async def filled(calls: Calls) -> tuple[dict[str, str], str, str]:
 
 
 def text(field: int, value: str) -> Filter:
-    """A condition on decoded text."""
+    """Return a filter that matches text in the given field."""
     return Filter(text=search_pb2.TextMatch(field=field, value=value))  # type: ignore[arg-type]
 
 
 def header(name: str, value: str = "") -> Filter:
-    """A condition on a header field."""
+    """Return a filter that matches a header field."""
     return Filter(header=search_pb2.HeaderMatch(name=name, value=value))
 
 
 def several(*asked: Filter) -> search_pb2.FilterList:
-    """A list of conditions."""
+    """Combine filters into a FilterList."""
     return search_pb2.FilterList(filters=asked)
 
 
@@ -118,14 +122,14 @@ CASES: list[tuple[Filter, str]] = [
 
 
 async def found(calls: Calls, request: Request, names: dict[str, str]) -> list[str]:
-    """The names of all that is found, in order."""
+    """Run a search to its last page, and return the names of the results in order."""
     told = await pages(calls.messages.SearchMessages, request)
     return [names[each.id] for page in told for each in page.messages]
 
 
 @pytest.mark.parametrize("page_size", [0, 1])
 async def test_every_condition(page_size: int) -> None:
-    """Each finds what it says and nothing else, newest first, in pages of any size."""
+    """Each search condition returns exactly its matches, newest first, for any page size."""
     async with running() as (_, calls):
         names, inbox, other = await filled(calls)
         ids = {name: each for each, name in names.items()}
@@ -166,7 +170,7 @@ async def test_every_condition(page_size: int) -> None:
     ],
 )
 async def test_every_order(sort: list[str], expected: str) -> None:
-    """By any property, either way, several after each other, page by page while mail arrives."""
+    """Paged results are sorted correctly by any sort keys, even while messages arrive."""
     keys = [
         search_pb2.SortKey(
             property=search_pb2.SortProperty.Value(
@@ -194,8 +198,8 @@ async def test_every_order(sort: list[str], expected: str) -> None:
 
 
 @pytest.mark.parametrize("descending", [True, False])
-async def test_mail_of_one_moment_in_many_mailboxes(descending: bool) -> None:
-    """A page that ends among messages of the same time goes on with the next of them."""
+async def test_messages_with_equal_times_in_many_mailboxes(descending: bool) -> None:
+    """A page that ends among messages with the same received time continues with the next one."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         ids = []
@@ -219,7 +223,7 @@ async def test_mail_of_one_moment_in_many_mailboxes(descending: bool) -> None:
 
 
 async def test_by_uid_in_a_mailbox() -> None:
-    """The order of a mailbox' UIDs; without a mailbox there is none."""
+    """Sorting by UID works within a mailbox and is rejected across mailboxes."""
     async with running() as (_, calls):
         names, inbox, _ = await filled(calls)
         key = search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_UID, descending=True)
@@ -232,7 +236,7 @@ async def test_by_uid_in_a_mailbox() -> None:
 
 
 async def test_a_page_has_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A page that looked at enough ends, empty if need be, with a token that goes on."""
+    """A page ends after examining its limit of messages, even if empty, and can be continued."""
     monkeypatch.setattr(search, "EXAMINED_MAX", 2)
     async with running() as (_, calls):
         names, _, _ = await filled(calls)
@@ -250,7 +254,7 @@ async def test_a_page_has_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_a_listing_with_a_filter(monkeypatch: pytest.MonkeyPatch) -> None:
-    """ListMessages shows only what matches, in every order and from any start."""
+    """ListMessages with a filter returns only matches, in every order and from any start."""
     monkeypatch.setattr(search, "EXAMINED_MAX", 2)
     async with running() as (_, calls):
         names, _, _ = await filled(calls)
@@ -280,15 +284,15 @@ async def test_a_listing_with_a_filter(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def nested(levels: int) -> Filter:
-    """A tree of that many levels."""
+    """Return a filter that is nested `levels` deep."""
     asked = Filter(size_min_bytes=1)
     for _ in range(levels - 1):
         asked = Filter(all_of=several(asked))
     return asked
 
 
-async def test_searches_that_are_refused() -> None:
-    """Each with its own reason: a condition is answered or refused, never ignored."""
+async def test_invalid_searches_are_rejected() -> None:
+    """An invalid search fails with its specific error; no condition is silently ignored."""
     async with running() as (_, calls):
         _, inbox, _ = await filled(calls)
         first = await calls.messages.SearchMessages(Request(account_id=ALICE, page_size=1))
@@ -326,8 +330,10 @@ async def test_searches_that_are_refused() -> None:
 async def test_keywords_of_the_whole_thread(
     sort: list[search_pb2.SortKey], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All, some or none of a thread's messages, this one and those in other mailboxes included,
-    have a keyword (RFC 8621 section 4.4.1): also when a page reads few threads, and with a text.
+    """Thread keyword conditions consider all messages of a thread (RFC 8621 section 4.4.1).
+
+    This includes messages in other mailboxes, and holds with small page budgets and with text
+    conditions.
     """
     monkeypatch.setattr(search, "EXAMINED_MAX", 3)
     async with running() as (_, calls):
@@ -388,7 +394,7 @@ def test_base_subject_of_what_was_made_to_be_slow(part: str) -> None:
 
 
 async def test_changes_and_threads_over_the_wire() -> None:
-    """ListChanges, ListMailboxChanges and BatchGetThreads answer with ids and states of the API."""
+    """ListChanges, ListMailboxChanges and BatchGetThreads return the API's ids and state tokens."""
     async with running() as (_, calls):
         created = await calls.create(ALICE)
         raws = [mail(1, "one", **{"Message-ID": "<1@x>"}), mail(2, "x", References="<1@x>")]

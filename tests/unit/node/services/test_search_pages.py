@@ -1,4 +1,4 @@
-"""A search that is read page by page while mail is moved, linked, expunged and delivered."""
+"""Tests of paged searches while messages are moved, linked, expunged and delivered."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ SEEDS = 12
 
 
 def finished(work: search.Work) -> search.Found:
-    """What is found by a search that never pauses."""
+    """Run a search that never yields, and return its result."""
     with pytest.raises(StopIteration) as done:
         next(work)
     found: search.Found = done.value.value
@@ -43,7 +43,7 @@ def finished(work: search.Work) -> search.Found:
 
 
 class Store:
-    """Twenty messages of three received times and two sizes, in threads, in some mailboxes."""
+    """An account with twenty random messages that share received times, sizes and threads."""
 
     def __init__(self, seed: int) -> None:
         self.chance, self.mail = random.Random(seed), ApplyDriver()
@@ -52,7 +52,7 @@ class Store:
         self.deliver(20)
 
     def deliver(self, count: int = 1) -> None:
-        """Some answer a message of before."""
+        """Deliver `count` random messages, some of which reply to earlier ones."""
         self.mail.run(*(self._delivery() for _ in range(count)))
 
     def _delivery(self) -> Deliver:
@@ -67,7 +67,7 @@ class Store:
         )
 
     def change(self) -> None:
-        """One thing that a user may do between two pages."""
+        """Make one random change, as a user might between two pages of a search."""
         which = Which((self.chance.choice(self.ids),))
         source, target = self.chance.sample(BOXES, 2)
         match self.chance.randint(0, 9):
@@ -85,12 +85,15 @@ class Store:
                 self.mail.run(Move("ann", which, target, source=source))
 
     def threads(self) -> dict[str, str]:
-        """Of each message that is there."""
+        """Return the thread id of each existing message, by message id."""
         seen = {each: self.mail.message("ann", each) for each in self.ids}
         return {each: found.thread for each, found in seen.items() if hasattr(found, "thread")}
 
     def listed(self, mailbox: int) -> set[str]:
-        """Messages of a mailbox, with their UIDs: one that comes back is another."""
+        """Return the messages of a mailbox as "id/uid", or all message ids if `mailbox` is 0.
+
+        The UID distinguishes a message that left the mailbox and came back.
+        """
         if not mailbox:
             return set(self.threads())
         return {f"{each.id}/{each.uid}" for each in self.mail.messages("ann", str(mailbox))}
@@ -98,7 +101,7 @@ class Store:
     def pages(
         self, mailbox: int, sort: Sequence[SortKey], count: int, *, collapse: bool = False
     ) -> Iterator[list[str]]:
-        """Each with the messages that it tells."""
+        """Yield the message ids on each page of a search that matches everything."""
         position = b""
         while True:
             threads = Threads(self.mail.view, "ann")
@@ -112,9 +115,9 @@ class Store:
                 return
 
 
-@pytest.fixture(params=[search_walks.TIED_MAX, 3], ids=["few", "many of one time"])
+@pytest.fixture(params=[search_walks.TIED_MAX, 3], ids=["few", "many equal times"])
 def _ties(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Very many messages of one received time are walked another way."""
+    """Run each test with both strategies for messages that have equal received times."""
     monkeypatch.setattr(search_walks, "TIED_MAX", request.param)
 
 
@@ -124,8 +127,8 @@ SORTS = [[(RECEIVED, True)], [(RECEIVED, False)], [(SIZE, True), (RECEIVED, Fals
 @pytest.mark.usefixtures("_ties")
 @pytest.mark.parametrize("mailbox", [0, 3])
 @pytest.mark.parametrize("sort", [*SORTS, [(UID, True)], [(SIZE, False), (UID, True)]])
-def test_who_stays_is_told_exactly_once(mailbox: int, sort: list[SortKey]) -> None:
-    """Moved, linked, unlinked and marked as it may be, in every order and pages of any size."""
+def test_a_message_that_stays_is_returned_exactly_once(mailbox: int, sort: list[SortKey]) -> None:
+    """A message that stays in scope is returned exactly once, however it changes between pages."""
     if not mailbox and (UID, True) in sort:
         return
     for seed in range(SEEDS):
@@ -143,8 +146,8 @@ def test_who_stays_is_told_exactly_once(mailbox: int, sort: list[SortKey]) -> No
 
 @pytest.mark.usefixtures("_ties")
 @pytest.mark.parametrize("sort", SORTS)
-def test_a_thread_is_told_once(sort: list[SortKey]) -> None:
-    """By its first message, if none of it comes or goes meanwhile."""
+def test_a_thread_is_returned_once(sort: list[SortKey]) -> None:
+    """A collapsed search returns each unchanged thread once, as its first message."""
     for seed in range(SEEDS):
         store = Store(seed)
         expected = [each for page in store.pages(0, sort, 100, collapse=True) for each in page]
@@ -162,8 +165,8 @@ def test_a_thread_is_told_once(sort: list[SortKey]) -> None:
         assert [each for each in told if threads[each] not in changed] == stay, seed
 
 
-def test_mail_that_waits_to_be_cleared_is_in_no_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Right after a large mailbox was deleted: neither told nor counted, whatever the order."""
+def test_messages_of_a_deleted_mailbox_are_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Messages that await removal from a deleted mailbox are neither returned nor counted."""
     monkeypatch.setattr("mailraft.node.mailstore.rules.MESSAGES_PER_COMMAND_MAX", 2)
     store = Store(1)
     store.mail.run(DeleteMailbox("ann", "4", force=True))
@@ -175,11 +178,11 @@ def test_mail_that_waits_to_be_cleared_is_in_no_order(monkeypatch: pytest.Monkey
         assert sorted(told) == sorted(there)
 
 
-# ---- tokens of the release before
+# ---- Page tokens of earlier releases -------------------------------------------------------------
 
 
 async def _two_boxes(calls: Calls) -> list[str]:
-    """Messages of one time, by turns in two mailboxes."""
+    """Append messages with equal received times alternately to two mailboxes."""
     inbox = await calls.create(ALICE)
     created = await calls.mailboxes.CreateMailbox(
         mailbox_pb2.CreateMailboxRequest(
@@ -194,8 +197,8 @@ async def _two_boxes(calls: Calls) -> list[str]:
     return [each.message_id for each in stored.messages]
 
 
-async def test_a_token_of_0_3_0_goes_on() -> None:
-    """Below its feature level a node hands out what 0.3.0 takes; at it, it still takes that."""
+async def test_a_page_token_of_0_3_0_is_accepted() -> None:
+    """A node issues 0.3.0 page tokens below the feature level, and still accepts them at it."""
     async with running() as (node, calls):
         ids = await _two_boxes(calls)
         request = search_pb2.SearchMessagesRequest(account_id=ALICE, page_size=1)
@@ -205,7 +208,7 @@ async def test_a_token_of_0_3_0_goes_on() -> None:
         request.page_token = first.next_page_token
         rest = await pages(calls.messages.SearchMessages, request)
         told = [each.id for page in (first, *rest) for each in page.messages]
-        assert told == [ids[2], ids[0], ids[3], ids[1]]  # by mailbox, as 0.3.0 has it
+        assert told == [ids[2], ids[0], ids[3], ids[1]]  # Version 0.3.0 orders ties by mailbox.
         request.page_token = ""
         again = await pages(calls.messages.SearchMessages, request)
         assert [each.id for page in again for each in page.messages] == ids[::-1]

@@ -1,4 +1,4 @@
-"""SearchMessages by threads: what a page reads of them, and threads collapsed to their first."""
+"""Tests of thread conditions and of `collapse_threads` in SearchMessages."""
 
 import pytest
 from tests.unit.node.services.test_node import (
@@ -20,7 +20,8 @@ from mailraft.wire import errors
 BODY = search_pb2.TEXT_FIELD_BODY
 BY_SIZE = search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_SIZE, descending=True)
 BY_UID = search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_UID)
-# Threads a, b and c: name, day received, keywords, body, also in the other mailbox?
+# The messages of threads a, b and c: name, day received, keywords, body, and whether the message is
+# also in the other mailbox.
 MAILS: tuple[tuple[str, int, list[str], str, bool], ...] = (
     ("a0", 9, ["$seen"], "apple", False),
     ("b0", 8, [], "pear apple", False),
@@ -32,7 +33,7 @@ MAILS: tuple[tuple[str, int, list[str], str, bool], ...] = (
 
 
 async def filled(calls: Calls) -> tuple[dict[str, str], str, str]:
-    """Names by id, the INBOX, which all are in, and another mailbox."""
+    """Create the sample threads, and return the names by id and the ids of both mailboxes."""
     await calls.create(ALICE)
     made = await calls.mailboxes.CreateMailbox(
         mailbox_pb2.CreateMailboxRequest(
@@ -56,13 +57,15 @@ async def filled(calls: Calls) -> tuple[dict[str, str], str, str]:
 async def found(
     calls: Calls, names: dict[str, str], request: Request
 ) -> tuple[str, list[search_pb2.SearchMessagesResponse]]:
-    """The names of what is shown, and the pages."""
+    """Run a search to its last page, and return the names of the results and the responses."""
     told = await pages(calls.messages.SearchMessages, request)
     return " ".join(names[each.id] for page in told for each in page.messages), told
 
 
-async def test_a_page_reads_so_much_of_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A page that read enough of other threads leaves the next thread to the next page."""
+async def test_a_page_reads_a_bounded_number_of_thread_members(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A page that has reached its budget of thread members leaves the next thread for later."""
     monkeypatch.setattr(search, "EXAMINED_MAX", 2)
     async with running() as (_, calls):
         names, inbox, _ = await filled(calls)
@@ -73,15 +76,16 @@ async def test_a_page_reads_so_much_of_threads(monkeypatch: pytest.MonkeyPatch) 
             )
             told, told_pages = await found(calls, names, request)
             assert told == shown
-            # Two messages by their rows, and threads until two of theirs were read: a has three.
+            # A page examines one index row and then the three members of thread a.
             assert max(page.examined_messages for page in told_pages) == 1 + 3
             assert len(told_pages) > len(MAILS) // 2
 
 
 @pytest.mark.parametrize("page_size", [0, 1])
 async def test_a_thread_shows_its_first_match(page_size: int) -> None:
-    """Of each thread the first that matches, in every order and mailbox, and where a text decides;
-    page by page as at once (RFC 8621 section 4.4.3).
+    """A collapsed search returns the first match of each thread (RFC 8621 section 4.4.3).
+
+    This holds for every sort order, mailbox and page size, and for text conditions.
     """
     unseen, seen = Filter(not_keyword="$seen"), Filter(has_keyword="$seen")
     apple, tart = text(BODY, "apple"), text(BODY, "tart")
@@ -120,15 +124,13 @@ async def test_a_thread_shows_its_first_match(page_size: int) -> None:
 
 
 async def test_collapsing_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Above what one page may read to know whether a match shows, the search is refused. A token
-    is of a search that collapses, or of one that does not.
-    """
+    """A collapsed search fails if it must read too much, and its tokens require collapsing."""
     async with running() as (_, calls):
         names, _, _ = await filled(calls)
         apple, tart = text(BODY, "apple"), text(BODY, "tart")
         request = Request(account_id=ALICE, filter=apple, collapse_threads=True)
         with monkeypatch.context() as patch:
-            # Before a2 come a0, which matches apple, and a1, which has to be read for tart.
+            # To decide on a2, the search must read the text of a0 and a1, which precede it.
             patch.setattr(search_service, "TEXTS_MAX", 1)
             assert (await found(calls, names, request))[0] == "a0 b0"
             request = Request(account_id=ALICE, filter=tart, collapse_threads=True)

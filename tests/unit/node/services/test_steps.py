@@ -1,4 +1,4 @@
-"""What an odd request costs others: steps of the event loop, work that is done once, bytes kept."""
+"""Tests that expensive or invalid requests use bounded event loop time, work and memory."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ SUBJECT = search_pb2.TEXT_FIELD_SUBJECT
 CONDITIONS = 250
 
 
-async def test_a_header_is_folded_once_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many conditions look at it."""
+async def test_a_header_is_folded_once_per_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A header field is case-folded once per message, however many conditions use it."""
     folds: list[str] = []
     real = folding.folded
     async with running() as (_, calls):
@@ -43,7 +43,7 @@ async def test_a_header_is_folded_once_a_message(monkeypatch: pytest.MonkeyPatch
 
 
 def test_nothing_is_found_across_two_values() -> None:
-    """Addresses are compared one by one, also where they are folded together."""
+    """A search string cannot match across the boundary between two addresses of a field."""
     record = record_pb2.MessageRecord()
     candidate = filters.Candidate(record)
     for name in ("ann", "bob"):
@@ -58,11 +58,12 @@ def test_nothing_is_found_across_two_values() -> None:
 
 @pytest.mark.parametrize("sort", [[], [BY_SIZE]])
 @pytest.mark.parametrize("collapse", [False, True])
-async def test_a_search_gives_way_after_each_message(
+async def test_a_search_yields_after_each_message(
     sort: list[search_pb2.SortKey], collapse: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where each takes longer than a step may: walked pages end with their tokens, sorted ones
-    pause. In the end all is found, and others had turns of the loop meanwhile.
+    """A search whose time slice expires after each message lets others run and still finds all.
+
+    A page of an index scan ends with a token, and a page that needs sorting pauses.
     """
     turns = 0
 
@@ -99,14 +100,14 @@ async def test_a_search_gives_way_after_each_message(
         assert len(told) == len(MAILS)
 
 
-async def test_mail_that_goes_while_a_search_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A page is of the state at which it began, and pauses however often the account changes."""
-    monkeypatch.setattr(search_walks, "ROWS_AT_ONCE", 1)  # some are read after a pause
+async def test_messages_expunged_while_a_search_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A search page reflects the state at its start, even if messages are expunged meanwhile."""
+    monkeypatch.setattr(search_walks, "ROWS_AT_ONCE", 1)  # Some rows are then read after a pause.
     async with running() as (_, calls):
         names, inbox, _ = await filled(calls)
         request = Request(account_id=ALICE, mailbox_id=inbox, sort=[BY_SIZE])
         before = await calls.messages.SearchMessages(request)
-        real, doomed = steps.Steps.turn, [*names, None]  # the first turn comes before the read
+        real, doomed = steps.Steps.turn, [*names, None]  # The first call comes before the read.
 
         async def turn(self: steps.Steps, call: object) -> None:
             if doomed and (message := doomed.pop()):
@@ -128,7 +129,7 @@ async def test_mail_that_goes_while_a_search_pauses(monkeypatch: pytest.MonkeyPa
 async def test_a_search_that_takes_too_long_ends_at_its_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """One that has to look at everything before it answers."""
+    """A sorted search that cannot finish in time fails with DEADLINE_EXCEEDED."""
     async with running() as (_, calls):
         await filled(calls)
         monkeypatch.setattr(steps, "SHARE", 1e-9)
@@ -138,11 +139,11 @@ async def test_a_search_that_takes_too_long_ends_at_its_deadline(
         assert isinstance(errors.from_rpc_error(caught.value), errors.DeadlineExceededError)
 
 
-# ---- what is kept of refused requests ------------------------------------------------------------
+# ---- Memory retained by rejected requests --------------------------------------------------------
 
 
 def kept_bytes(ask: Callable[[int], None]) -> int:
-    """Of requests that are refused, after all of them."""
+    """Send twenty rejected requests, and return the number of bytes that remain allocated."""
     ask(0)
     gc.collect()
     tracemalloc.start()
@@ -156,7 +157,7 @@ def kept_bytes(ask: Callable[[int], None]) -> int:
 
 
 def refused_keywords(number: int) -> None:
-    """Each of them far too long."""
+    """Validate oversized keywords, which must be rejected."""
     with pytest.raises(errors.BadFieldError):
         validate.keywords([f"{number}-{each}".ljust(1_000_000, "k") for each in range(2)], "x")
 
@@ -165,7 +166,7 @@ HOT = HotSpots(slot_of, lambda: 0.0)
 
 
 def refused_account(number: int) -> None:
-    """As a node meets it: on its way to a shard, and in its counters."""
+    """Pass an oversized account id through slot hashing and the hot spot counters."""
     account_id = f"{number}".ljust(1_000_000, "a")
     slot_of(account_id)
     delivery = delivery_pb2.Delivery(recipients=[delivery_pb2.Recipient(account_id=account_id)])
@@ -177,13 +178,13 @@ def refused_account(number: int) -> None:
 
 
 @pytest.mark.parametrize("ask", [refused_keywords, refused_account])
-def test_nothing_is_kept_of_what_is_too_long(ask: Callable[[int], None]) -> None:
-    """Not in caches, and not in counters."""
+def test_oversized_values_are_not_retained(ask: Callable[[int], None]) -> None:
+    """Oversized keywords and account ids are not retained in caches or counters."""
     assert kept_bytes(ask) < 100_000
 
 
-def test_logs_get_no_more_than_a_valid_id() -> None:
-    """Of a request_id and an account that were refused for their length."""
+def test_oversized_ids_are_not_logged() -> None:
+    """An oversized account id is omitted from logs, and an oversized request id is truncated."""
     request = message_service_pb2.ExpungeMessagesRequest(
         account_id="a" * 1_000_000, request_id=b"x" * 1_000_000
     )

@@ -1,4 +1,4 @@
-"""What lists keep of the messages that they showed."""
+"""Tests of the cache of serialized messages that ListMessages uses."""
 
 from typing import Any
 
@@ -34,13 +34,13 @@ VIEWS = (message_pb2.MESSAGE_VIEW_BASIC, message_pb2.MESSAGE_VIEW_FULL)
 async def listed(
     calls: Calls, account: str, view: message_pb2.MessageView.ValueType = VIEWS[0]
 ) -> list[message_pb2.Message]:
-    """The messages of an inbox."""
+    """Return the messages in an account's INBOX."""
     request = List(account_id=account, mailbox_role=INBOX, view=view)
     return list((await calls.messages.ListMessages(request)).messages)
 
 
-async def test_a_list_shows_a_message_as_the_call_for_one_does() -> None:
-    """In every view, the first time and again, with several messages and after a change."""
+async def test_list_messages_agrees_with_get_message() -> None:
+    """ListMessages agrees with GetMessage in every view, when cached and after a change."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         await calls.append(ALICE, item(MAIL), item(MAIL + b"x" * 300, keywords=["$seen", "later"]))
@@ -60,7 +60,7 @@ async def test_a_list_shows_a_message_as_the_call_for_one_does() -> None:
 
 
 async def test_equal_records_of_two_accounts_are_shown_with_their_own_uidvalidity() -> None:
-    """As after one delivery to both, of which each has its first mailbox."""
+    """Two accounts that received the same delivery each see their own UIDVALIDITY."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
@@ -78,7 +78,7 @@ async def test_equal_records_of_two_accounts_are_shown_with_their_own_uidvalidit
 
 
 class View:
-    """Of mailboxes whose UIDVALIDITY the test sets."""
+    """A fake view that returns a mailbox record with a UIDVALIDITY that the test controls."""
 
     def __init__(self) -> None:
         self.uid_validity = 5
@@ -90,14 +90,14 @@ class View:
 
 
 def record(number: int) -> bytes:
-    """A message as it is stored."""
+    """Return a serialized message record with the given number and UID."""
     made = record_pb2.MessageRecord(message=number, derived=b"", sha256=bytes(100))
     made.memberships.add(mailbox=1, uid=number)
     return made.SerializeToString()
 
 
 def shown(summaries_: Summaries, view: Any, number: int) -> message_pb2.Message:
-    """As a list shows it."""
+    """Serialize a message through the cache, and return it as a client would decode it."""
     show = convert.Messages(view, ALICE, message_pb2.MESSAGE_VIEW_BASIC)
     [made] = summaries_.of([record(number)], show, 0)
     reply = message_service_pb2.ListMessagesResponse.FromString(made)
@@ -105,16 +105,16 @@ def shown(summaries_: Summaries, view: Any, number: int) -> message_pb2.Message:
     return message
 
 
-def test_another_uidvalidity_is_seen() -> None:
-    """Though the record has not changed."""
+def test_a_changed_uid_validity_invalidates_the_entry() -> None:
+    """A cached message reflects a new UIDVALIDITY although its record has not changed."""
     kept, view = Summaries(), View()
     for uid_validity in (5, 5, 6, 5):
         view.uid_validity = uid_validity
         assert shown(kept, view, 1).memberships[0].uid_validity == uid_validity
 
 
-def test_what_is_kept_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What came first goes, and is made again."""
+def test_the_cache_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cache evicts entries to stay within its size limit, and skips oversized messages."""
     monkeypatch.setattr(summaries, "KEPT_BYTES_MAX", 5_000)
     kept, view = Summaries(), View()
     for _ in range(3):

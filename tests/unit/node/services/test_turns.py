@@ -1,4 +1,4 @@
-"""Who has much to do gives way, and comes to an end."""
+"""Tests that long calls yield to the event loop fairly and still complete."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from mailraft.node.services import steps
 from mailraft.v1 import batch_pb2, delivery_pb2
 
 
-async def test_a_call_goes_on_until_its_step_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Then others have a turn of the loop first."""
+async def test_a_call_runs_until_its_time_slice_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call yields to the event loop only after its time slice has expired."""
     turned = asyncio.Event()
     monkeypatch.setattr(steps, "CALL_SLICE_S", 60.0)
     step = steps.Step()
@@ -24,8 +24,8 @@ async def test_a_call_goes_on_until_its_step_is_over(monkeypatch: pytest.MonkeyP
     assert turned.is_set()
 
 
-async def test_steps_of_several_calls_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One step in a turn of the loop, and nobody twice before everybody who waited."""
+async def test_time_slices_of_several_calls_alternate(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Waiting calls get time slices in round-robin order, one per event loop iteration."""
     monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
     ran: list[tuple[int, int]] = []
     turn = 0
@@ -44,8 +44,8 @@ async def test_steps_of_several_calls_take_turns(monkeypatch: pytest.MonkeyPatch
     assert len({turn for turn, _ in ran}) == len(ran)
 
 
-async def test_one_who_leaves_the_line_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A call that is cancelled while it waits for its step."""
+async def test_a_cancelled_call_does_not_block_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call that is cancelled while it waits for a time slice does not block other calls."""
     monkeypatch.setattr(steps, "CALL_SLICE_S", 0.0)
     gone, stays = (asyncio.create_task(steps.Step().give_way()) for _ in "12")
     await asyncio.sleep(0)
@@ -56,10 +56,10 @@ async def test_one_who_leaves_the_line_holds_nobody_up(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("batched", [False, True])
-async def test_many_mails_of_one_call_let_others_go_on(
+async def test_a_call_with_many_messages_yields_between_them(
     batched: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Appended, delivered, or delivered by the calls of a batch: a turn for others at each."""
+    """Appends, deliveries and batches check their time slice for each message."""
     count, asked = 20, 0
     real = steps.Step.give_way
 

@@ -1,4 +1,4 @@
-"""UploadBlob at a node: parts in the log, resumed by offset, a blob at the end, freed if unused."""
+"""Tests of UploadBlob on a node: storing parts, resuming, limits and garbage collection."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ DAY_MS = 24 * 3600 * 1000
 
 
 def header(raw: bytes, account: str = ALICE, **fields: Any) -> blob_pb2.UploadHeader:
-    """Of an upload of these bytes."""
+    """Return the upload header for the given content."""
     told: dict[str, Any] = {
         "account_id": account,
         "request_id": request_id(),
@@ -51,7 +51,7 @@ def header(raw: bytes, account: str = ALICE, **fields: Any) -> blob_pb2.UploadHe
 
 
 def chunks(raw: bytes, size_bytes: int = limits.CHUNK_BYTES) -> list[blob_pb2.BlobChunk]:
-    """The bytes, each chunk with its checksum."""
+    """Split content into upload chunks, each with its checksum."""
     parts = [raw[at : at + size_bytes] for at in range(0, len(raw), size_bytes)]
     return [blob_pb2.BlobChunk(data=part, crc32c=google_crc32c.value(part)) for part in parts]
 
@@ -59,7 +59,7 @@ def chunks(raw: bytes, size_bytes: int = limits.CHUNK_BYTES) -> list[blob_pb2.Bl
 async def send(
     calls: Calls, first: blob_pb2.UploadHeader, rest: Sequence[blob_pb2.BlobChunk]
 ) -> blob_pb2.UploadBlobResponse:
-    """One stream."""
+    """Send a header and chunks as one UploadBlob stream, and return the response."""
     parts = [blob_pb2.UploadBlobRequest(chunk=chunk) for chunk in rest]
     return await _raw(calls, [blob_pb2.UploadBlobRequest(header=first), *parts])
 
@@ -87,16 +87,17 @@ async def _stream(
 
 
 async def read(calls: Calls, message_id: str, offset: int = 0, length: int = 0) -> bytes:
-    """A range of a message, as DownloadBlob sends it."""
+    """Download a byte range of a message with DownloadBlob."""
     request = blob_pb2.DownloadBlobRequest(
         account_id=ALICE, message_id=message_id, offset_bytes=offset, length_bytes=length
     )
     return b"".join([part.chunk.data async for part in calls.blobs.DownloadBlob(request)])
 
 
-async def test_a_large_message_comes_back_byte_by_byte() -> None:
-    """Uploaded, appended and delivered by its blob id, read whole and by ranges over its parts; no
-    log entry is larger than a part, and nothing is copied.
+async def test_an_uploaded_message_is_returned_unchanged() -> None:
+    """An uploaded message can be appended, delivered, and read in full or by byte range.
+
+    No log entry is larger than one part, and the content is stored only once.
     """
     async with running() as (node, calls):
         await calls.create(ALICE)
@@ -140,10 +141,8 @@ async def test_a_large_message_comes_back_byte_by_byte() -> None:
         audit(shard.view, shard.bodies)
 
 
-async def test_an_upload_goes_on_where_it_broke() -> None:
-    """Whole parts are kept; a stream that begins elsewhere is told where to go on, and the hash of
-    the whole is proven over both.
-    """
+async def test_an_interrupted_upload_can_be_resumed() -> None:
+    """An interrupted upload keeps its complete parts and resumes at the reported offset."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         first = header(LARGE)
@@ -162,8 +161,8 @@ async def test_an_upload_goes_on_where_it_broke() -> None:
         audit(node.shard_of(ALICE).view, node.shard_of(ALICE).bodies)
 
 
-async def test_what_is_damaged_on_the_way_is_not_stored() -> None:
-    """A chunk's checksum, the hash of the whole, more bytes than declared, chunks of a bad size."""
+async def test_a_corrupted_upload_is_rejected() -> None:
+    """An upload with a wrong checksum, hash, length or chunk size is rejected."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         bad = chunks(LARGE)
@@ -182,8 +181,8 @@ async def test_what_is_damaged_on_the_way_is_not_stored() -> None:
         audit(shard.view, shard.bodies)
 
 
-async def test_who_is_still_sending_is_told_why_it_is_refused() -> None:
-    """What is on its way is taken first: a refusal in mid-write would look like a broken stream."""
+async def test_a_client_that_is_still_sending_receives_the_error() -> None:
+    """The node drains a rejected upload, so the client sees the error and not a broken stream."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         damaged = chunks(LARGE)
@@ -203,7 +202,7 @@ async def test_who_is_still_sending_is_told_why_it_is_refused() -> None:
 
 @pytest.mark.parametrize("complete", [True, False])
 async def test_an_upload_without_a_message_is_collected(complete: bool) -> None:
-    """After a day it is gone, finished or not, with every body; its id means nothing then."""
+    """An upload that no message references is removed after a day, whether complete or not."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         first = header(LARGE)
@@ -213,7 +212,7 @@ async def test_an_upload_without_a_message_is_collected(complete: bool) -> None:
         else:
             await refusal(send(calls, first, chunks(LARGE)[:7]))
         shard = node.shard_of(ALICE)
-        for _ in range(2):  # what is let go has its grace time
+        for _ in range(2):  # The second round collects bodies whose grace period has ended.
             node.time_ms += limits.UPLOAD_WINDOW_MS + 1
             while await keeper(node, node.time_ms).turn():
                 pass
@@ -224,8 +223,8 @@ async def test_an_upload_without_a_message_is_collected(complete: bool) -> None:
             assert isinstance(gone, errors.BlobNotFoundError)
 
 
-async def test_a_blob_is_of_its_account_alone() -> None:
-    """Who uploaded it may name it; for another account it is not there, whatever its hash."""
+async def test_an_uploaded_blob_is_private_to_its_account() -> None:
+    """Another account cannot append an uploaded blob by its id."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
@@ -235,7 +234,7 @@ async def test_a_blob_is_of_its_account_alone() -> None:
 
 
 async def test_uploads_have_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Size, quota, and how many run at once; a message in a call names the upload when refused."""
+    """Uploads are limited by size, quota and concurrency, and errors report the size limits."""
     async with running() as (_, calls):
         await calls.create(ALICE, max_bytes=1_000_000)
         quota = await refusal(send(calls, header(LARGE), chunks(LARGE)))
@@ -252,7 +251,7 @@ async def test_uploads_have_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_a_stream_begins_with_its_header() -> None:
-    """And has only one."""
+    """An upload stream must have exactly one header, as its first message."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         twice = await refusal(_raw(calls, [blob_pb2.UploadBlobRequest(header=header(LARGE))] * 2))
@@ -261,8 +260,8 @@ async def test_a_stream_begins_with_its_header() -> None:
         assert isinstance(none, errors.BadFieldError)
 
 
-async def test_uploads_go_with_their_account() -> None:
-    """Finished or not: when the account is deleted nothing of them stays behind for ever."""
+async def test_uploads_are_removed_with_their_account() -> None:
+    """Deleting an account eventually frees all its uploads, whether complete or not."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         await send(calls, header(LARGE), chunks(LARGE))

@@ -1,4 +1,4 @@
-"""Watch over a real gRPC stream."""
+"""Tests of the Watch and WatchShard RPCs over real gRPC streams."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -41,7 +41,7 @@ NO_DELIVERY = error_pb2.ERROR_REASON_UNSPECIFIED
 
 
 class Stream:
-    """One Watch call; every wait in it has an end."""
+    """The client side of one Watch call, with a timeout on every read."""
 
     def __init__(self, call: Any) -> None:
         self.call = call
@@ -71,7 +71,7 @@ class Stream:
         return response.account_id, response.end.reason
 
     async def silent(self) -> None:
-        """Nothing comes for a moment."""
+        """Assert that the stream sends nothing for a short time."""
         reading = asyncio.ensure_future(self.call.read())
         done, _ = await asyncio.wait([reading], timeout=0.15)
         assert not done, reading.result()
@@ -80,7 +80,7 @@ class Stream:
 
 @asynccontextmanager
 async def watching(calls: Calls) -> AsyncIterator[Stream]:
-    """A Watch call that ends with the block."""
+    """Open a Watch call that is cancelled when the block ends."""
     call = calls.watch()
     try:
         yield Stream(call)
@@ -88,10 +88,8 @@ async def watching(calls: Calls) -> AsyncIterator[Stream]:
         call.cancel()
 
 
-async def test_one_stream_tells_of_many_accounts() -> None:
-    """Each subscription begins with where it begins; then each change comes with its state, what
-    kinds changed, and which mailboxes.
-    """
+async def test_one_stream_reports_many_accounts() -> None:
+    """One stream reports each account's initial state and then its changed types and mailboxes."""
     async with running() as (_, calls), watching(calls) as stream:
         states = {each: (await calls.create(each)).state for each in (ALICE, BOB)}
         for each in (ALICE, BOB):
@@ -112,7 +110,7 @@ async def test_one_stream_tells_of_many_accounts() -> None:
 
 
 async def test_a_stream_resumes_where_it_was() -> None:
-    """since_state: what was missed comes as one change; from the state of now nothing comes."""
+    """A subscription with `since_state` reports all missed changes as one event."""
     async with running() as (_, calls):
         before = (await calls.create(ALICE)).state
         last = delivery_pb2.RecipientResult()
@@ -130,8 +128,8 @@ async def test_a_stream_resumes_where_it_was() -> None:
             await stream.silent()
 
 
-async def test_only_the_kinds_that_are_asked_for() -> None:
-    """A change of other kinds is not told, and the next one of these is."""
+async def test_only_the_requested_object_types_are_reported() -> None:
+    """A subscription reports only changes of the object types that it requested."""
     async with running() as (_, calls), watching(calls) as stream:
         await calls.create(ALICE)
         await stream.subscribe(ALICE, "", common_pb2.OBJECT_TYPE_ACCOUNT)
@@ -149,8 +147,8 @@ async def test_only_the_kinds_that_are_asked_for() -> None:
         assert not change.mailboxes
 
 
-async def test_what_is_unsubscribed_is_told_no_more() -> None:
-    """It ends with code 0, the others go on, and the node listens no longer than it must."""
+async def test_an_unsubscribed_account_is_no_longer_reported() -> None:
+    """Unsubscribing ends one account's events and removes its listener; other accounts continue."""
     async with running() as (node, calls), watching(calls) as stream:
         for each in (ALICE, BOB):
             await calls.create(each)
@@ -168,8 +166,8 @@ async def test_what_is_unsubscribed_is_told_no_more() -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_an_account_that_cannot_be_watched_ends_alone() -> None:
-    """WatchEnd names the reason; the stream goes on for others."""
+async def test_a_failed_subscription_does_not_end_the_stream() -> None:
+    """A failed subscription gets a WatchEnd with the reason, and the stream stays usable."""
     async with running() as (_, calls), watching(calls) as stream:
         state = tokens.decode_state((await calls.create(ALICE)).state)
         older = tokens.encode_state(tokens.State(0, state.creation_index - 1, 1))
@@ -189,8 +187,8 @@ async def test_an_account_that_cannot_be_watched_ends_alone() -> None:
         assert (await stream.change())[1].subscribed
 
 
-async def test_history_that_is_gone_is_told() -> None:
-    """STATE_TOO_OLD, never a silent gap, when the changes since the state are not held any more."""
+async def test_trimmed_history_is_reported() -> None:
+    """A subscription from a state whose changes were trimmed ends with STATE_TOO_OLD."""
     async with running() as (node, calls), watching(calls) as stream:
         before = (await calls.create(ALICE)).state
         await calls.deliver(delivery(MAIL, ALICE))
@@ -204,8 +202,8 @@ async def test_history_that_is_gone_is_told() -> None:
         assert await stream.end() == (ALICE, errors.StateTooOldError.reason)
 
 
-async def test_a_follower_tells_too() -> None:
-    """Applied entries wake a stream at any replica, not at the leader alone."""
+async def test_a_follower_reports_changes() -> None:
+    """A watch stream is notified of applied entries on a follower as well as on the leader."""
     async with running() as (node, calls), watching(calls) as stream:
         await calls.create(ALICE)
         shard = node.shard_of(ALICE)
@@ -223,8 +221,8 @@ async def test_a_follower_tells_too() -> None:
         assert change.state == stored.state
 
 
-async def test_a_stream_that_is_idle_lives(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A heartbeat comes when nothing else was told for a while."""
+async def test_an_idle_stream_gets_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stream without events receives heartbeats."""
     monkeypatch.setattr(watch, "HEARTBEAT_S", 0.05)
     monkeypatch.setattr(watch, "CHECK_S", 0.01)
     async with running() as (_, calls), watching(calls) as stream:
@@ -236,7 +234,7 @@ async def test_a_stream_that_is_idle_lives(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 async def test_a_bounded_number_of_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """LIMIT_REACHED for the account beyond it; one that is subscribed already may be again."""
+    """A subscription beyond the stream's limit gets LIMIT_REACHED, but resubscribing is allowed."""
     monkeypatch.setattr(watch, "ACCOUNTS_PER_STREAM_MAX", 1)
     async with running() as (_, calls), watching(calls) as stream:
         for each in (ALICE, BOB):
@@ -249,7 +247,7 @@ async def test_a_bounded_number_of_accounts(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 async def test_a_slow_reader_gets_fewer_changes_and_misses_none() -> None:
-    """Changes that were not taken are told as one, with the newest state."""
+    """Changes that a slow reader has not received are coalesced into one event."""
     async with running() as (node, calls):
         before = (await calls.create(ALICE)).state
         hub = watch._Hub()
@@ -272,8 +270,8 @@ async def test_a_slow_reader_gets_fewer_changes_and_misses_none() -> None:
         stream.close()
 
 
-async def test_a_reader_that_takes_nothing_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its stream ends with OVERLOADED, so that it knows to subscribe again from its last states."""
+async def test_a_stalled_reader_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stream whose client reads nothing ends with OVERLOADED."""
     monkeypatch.setattr(base, "SLOW_READER_S", 0.2)
     monkeypatch.setattr(watch, "ANSWERS_WAITING_MAX", 10_000)
 
@@ -282,8 +280,8 @@ async def test_a_reader_that_takes_nothing_is_let_go(monkeypatch: pytest.MonkeyP
             await stream.next()
 
     async with running() as (_, calls), watching(calls) as stream:
-        # Ends are answers of their own, so they cannot be joined; the name makes them long.
-        # What gRPC holds in its own buffers counts as taken.
+        # WatchEnd responses cannot be coalesced, and the long account id makes them large. Many are
+        # needed to fill gRPC's own buffers.
         for _ in range(8_000):
             await stream.subscribe("n" * 1_000)
         await asyncio.sleep(1)
@@ -292,8 +290,8 @@ async def test_a_reader_that_takes_nothing_is_let_go(monkeypatch: pytest.MonkeyP
         assert isinstance(errors.from_rpc_error(failed.value), errors.OverloadedError)
 
 
-async def test_a_node_that_stops_says_so() -> None:
-    """The stream ends with SHUTTING_DOWN; a replica that stops alone ends its accounts."""
+async def test_a_stopping_node_reports_shutting_down() -> None:
+    """A stopped replica ends its subscriptions, and a stopping node ends the entire stream."""
     async with running() as (node, calls), watching(calls) as stream:
         for each in (ALICE, BOB):
             await calls.create(each)
@@ -312,7 +310,7 @@ async def test_a_node_that_stops_says_so() -> None:
 
 
 class Shard:
-    """One WatchShard call."""
+    """The client side of one WatchShard call."""
 
     def __init__(self, calls: Calls, shard: int, cursor: str = "") -> None:
         request = change_pb2.WatchShardRequest(shard=shard, cursor=cursor)
@@ -320,7 +318,7 @@ class Shard:
         self.cursor = cursor
 
     async def begun(self) -> None:
-        """The first response, which tells where the stream begins."""
+        """Read the first response, which contains the stream's initial cursor."""
         await self._next()
 
     async def _next(self) -> change_pb2.WatchShardResponse:
@@ -331,7 +329,7 @@ class Shard:
         return response
 
     async def round(self) -> list[tuple[str, str, int]]:
-        """Account, id and kind of what is told until the cursor goes on."""
+        """Return the account, object id and kind of each change until the cursor advances."""
         found: list[tuple[str, str, int]] = []
         while True:
             response = await self._next()
@@ -340,10 +338,8 @@ class Shard:
                 return found
 
 
-async def test_an_indexer_hears_of_every_change_of_its_shard() -> None:
-    """Of all accounts of the shard and of no other; it resumes by its cursor, at any replica, and
-    hears again of at most the last moment.
-    """
+async def test_an_indexer_receives_every_change_of_its_shard() -> None:
+    """WatchShard reports all changes of its shard and no others, and resumes from a cursor."""
     other = account_in(0, "other")
     async with running() as (node, calls):
         await calls.create(ALICE)
@@ -376,7 +372,7 @@ async def test_an_indexer_hears_of_every_change_of_its_shard() -> None:
 
 
 async def test_an_indexer_that_began_before_the_first_account() -> None:
-    """It resumes for as long as all changes since are held."""
+    """A cursor from an empty shard stays valid for as long as all later changes are retained."""
     async with running() as (node, calls):
         empty = Shard(calls, 0)
         await empty.begun()
@@ -387,14 +383,14 @@ async def test_an_indexer_that_began_before_the_first_account() -> None:
         assert (ALICE, ALICE, change_pb2.CHANGE_KIND_CREATED) in await resumed.round()
         resumed.call.cancel()
         node.time_ms += 40 * 24 * 3600 * 1000
-        await calls.deliver(delivery(MAIL, ALICE))  # moves the shard's clock
+        await calls.deliver(delivery(MAIL, ALICE))  # This advances the shard's clock.
         late = Shard(calls, 0, empty.cursor)
         await late.begun()
         assert isinstance(await refusal(late.round()), errors.StateTooOldError)
 
 
 async def test_a_shard_that_cannot_be_watched() -> None:
-    """Not here, a cursor of another shard or of long ago, a state of one account."""
+    """WatchShard rejects a remote shard, a foreign or expired cursor, and `min_state`."""
     month_ms = 40 * 24 * 3600 * 1000
     async with running() as (node, calls):
         await calls.create(ALICE)

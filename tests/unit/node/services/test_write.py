@@ -33,7 +33,7 @@ from mailraft.wire import bodies, errors, limits, tokens
 
 
 def zstd(raw: bytes, size_bytes: int | None = None, sha256: bytes = b"") -> delivery_pb2.Content:
-    """A compressed content, that says of itself what is true unless told otherwise."""
+    """Return compressed content with a correct size and hash, unless they are overridden."""
     return delivery_pb2.Content(
         zstd=delivery_pb2.Zstd(
             data=zstandard.compress(raw),
@@ -43,7 +43,7 @@ def zstd(raw: bytes, size_bytes: int | None = None, sha256: bytes = b"") -> deli
     )
 
 
-# ---- what goes right
+# ---- Successful writes ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -58,8 +58,8 @@ def zstd(raw: bytes, size_bytes: int | None = None, sha256: bytes = b"") -> deli
     ],
     ids=["mail", "binary", "8-bit", "one byte", "mixed line ends", "every byte"],
 )
-async def test_a_mail_comes_back_as_it_was_sent(raw: bytes) -> None:
-    """Fetched bytes are the delivered bytes, compressed on the way or not."""
+async def test_a_delivered_message_is_returned_unchanged(raw: bytes) -> None:
+    """A fetched message equals the delivered bytes, whether or not they were sent compressed."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         compressed = delivery(b"", ALICE)
@@ -74,10 +74,10 @@ async def test_a_mail_comes_back_as_it_was_sent(raw: bytes) -> None:
 
 @pytest.mark.parametrize("enabled", [1, 2])
 @pytest.mark.parametrize("sent", [None, bodies.NO_DICTIONARY, bodies.MAIL_DICTIONARY])
-async def test_bodies_are_stored_with_what_every_node_can_open(
+async def test_bodies_are_stored_with_a_dictionary_that_every_node_has(
     enabled: int, sent: int | None
 ) -> None:
-    """Below level 2 without the dictionary and from then on with it, whatever the caller used."""
+    """Bodies use the compression dictionary from feature level 2 on, whatever the client used."""
     async with running() as (node, calls):
         node.cluster.feature_level = enabled
         await calls.create(ALICE)
@@ -94,8 +94,8 @@ async def test_bodies_are_stored_with_what_every_node_can_open(
         assert found[1] == (bodies.MAIL_DICTIONARY if enabled == 2 else bodies.NO_DICTIONARY)
 
 
-async def test_a_dictionary_that_is_not_known_is_refused() -> None:
-    """BAD_FIELD that names it, before anything is opened."""
+async def test_an_unknown_dictionary_is_rejected() -> None:
+    """Content with an unknown compression dictionary fails with BAD_FIELD, naming the field."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         one = delivery(b"", ALICE)
@@ -106,8 +106,8 @@ async def test_a_dictionary_that_is_not_known_is_refused() -> None:
         assert "content.zstd.dictionary" in result.message
 
 
-async def test_recipients_of_several_shards_answer_for_themselves() -> None:
-    """One that fails leaves the others delivered, each with its own reason."""
+async def test_recipients_in_several_shards_have_independent_results() -> None:
+    """Each failed recipient gets its own error, and the other recipients get the message."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         await calls.create(BOB, max_bytes=10)
@@ -125,7 +125,7 @@ async def test_recipients_of_several_shards_answer_for_themselves() -> None:
 
 
 async def test_deliveries_of_one_call_share_log_entries() -> None:
-    """64 deliveries to one shard are one entry of its log: never one round a message."""
+    """The 64 deliveries of one call to one shard are committed as a single log entry."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         before = node.shard_of(ALICE).entries
@@ -134,8 +134,8 @@ async def test_deliveries_of_one_call_share_log_entries() -> None:
         assert node.shard_of(ALICE).entries == before + 1
 
 
-async def test_a_retry_answers_with_the_same_uid() -> None:
-    """Sent again under its request_id a delivery does nothing, in whatever company it travels."""
+async def test_a_retry_returns_the_same_uid() -> None:
+    """A retried delivery returns its first result, even with other compression or recipients."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
@@ -150,7 +150,7 @@ async def test_a_retry_answers_with_the_same_uid() -> None:
 
 
 async def test_an_append_is_all_or_nothing() -> None:
-    """UIDs of one append rise in its order; one bad message leaves none of them behind."""
+    """An append assigns UIDs in request order, and stores nothing if any message is invalid."""
     async with running() as (node, calls):
         state = (await calls.create(ALICE)).state
         done = await calls.append(
@@ -175,8 +175,8 @@ async def test_an_append_is_all_or_nothing() -> None:
         assert node.rows() == rows
 
 
-async def test_bytes_that_the_account_has_can_be_appended_by_blob_id() -> None:
-    """No bytes travel, none are stored again, and only the own account's blobs count."""
+async def test_a_stored_blob_can_be_appended_by_id() -> None:
+    """An account can add its own blob by id without storing it again, but not another's blob."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
@@ -205,10 +205,10 @@ async def test_bytes_that_the_account_has_can_be_appended_by_blob_id() -> None:
             assert node.rows() == rows
 
 
-async def test_bytes_by_blob_id_count_as_if_they_had_travelled(
+async def test_blobs_referenced_by_id_count_against_the_call_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A call of a few bytes may not have a node read more mail at once than a call could bring."""
+    """Blobs that a call references by id count against its decompression budget."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         [[stored]] = await calls.deliver(delivery(MAIL, ALICE))
@@ -226,7 +226,7 @@ async def test_bytes_by_blob_id_count_as_if_they_had_travelled(
 
 
 async def test_mailboxes_and_quota_can_be_set() -> None:
-    """Creating is remembered by its request_id, an etag guards a change."""
+    """Creating a mailbox is idempotent, and updating an account's quota checks its etag."""
     async with running() as (_, calls):
         created = await calls.create(ALICE)
         request = mailbox_pb2.CreateMailboxRequest(
@@ -266,11 +266,11 @@ async def test_mailboxes_and_quota_can_be_set() -> None:
         assert error.detail.etag == updated.account.etag
 
 
-# ---- what is refused, and stores nothing
+# ---- Rejected writes, which store nothing --------------------------------------------------------
 
 
-async def test_deliveries_that_are_refused() -> None:
-    """Each bad delivery gets its reason, and the good one beside it is delivered."""
+async def test_invalid_deliveries_are_rejected() -> None:
+    """Each invalid delivery fails with its specific error, without affecting a valid one."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         size = len(MAIL)
@@ -314,7 +314,7 @@ async def test_deliveries_that_are_refused() -> None:
 
 
 async def expect(node: FakeNode, calls: Calls, bad: delivery_pb2.Delivery, reason: str) -> None:
-    """Every recipient gets the reason, nothing is stored, and a good delivery beside it is."""
+    """Assert that a delivery fails with `reason`, stores nothing, and spares a valid delivery."""
     rows = node.rows()
     [results] = await calls.deliver(bad)
     assert {each.reason for each in results} == {
@@ -326,8 +326,8 @@ async def expect(node: FakeNode, calls: Calls, bad: delivery_pb2.Delivery, reaso
         assert good.code == 0
 
 
-async def test_a_delivery_call_of_bad_form_is_refused_as_a_whole() -> None:
-    """Ten thousand recipients, no delivery at all, an option that is of one account."""
+async def test_an_invalid_delivery_call_is_rejected_entirely() -> None:
+    """A call with no or too many deliveries or recipients, or with `if_in_state`, is rejected."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         rows = node.rows()
@@ -349,8 +349,8 @@ async def test_a_delivery_call_of_bad_form_is_refused_as_a_whole() -> None:
         assert node.rows() == rows
 
 
-async def test_appends_that_are_refused() -> None:
-    """Each answers with a status that names the field, and nothing is stored."""
+async def test_invalid_appends_are_rejected() -> None:
+    """An invalid append fails with its specific error, names the field, and stores nothing."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         rows = node.rows()
@@ -380,7 +380,7 @@ async def test_appends_that_are_refused() -> None:
 
 
 async def test_a_request_id_stands_for_one_content() -> None:
-    """With other content, another mailbox or another kind of call it is REQUEST_ID_REUSED."""
+    """Reusing a request id with other content, flags, time or RPC fails with REQUEST_ID_REUSED."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         request = request_id()
@@ -402,8 +402,8 @@ async def test_a_request_id_stands_for_one_content() -> None:
         assert node.rows() == rows
 
 
-async def test_levels_that_cannot_be_kept_are_refused() -> None:
-    """One that is not allowed is LEVEL_NOT_ALLOWED, an unknown one BAD_FIELD."""
+async def test_invalid_write_levels_are_rejected() -> None:
+    """A disabled write level fails with LEVEL_NOT_ALLOWED, and an unknown one with BAD_FIELD."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         rows = node.rows()
@@ -421,7 +421,7 @@ async def test_levels_that_cannot_be_kept_are_refused() -> None:
 
 
 async def test_a_follower_names_the_leader() -> None:
-    """A write at a follower is NOT_LEADER for the call, or for each recipient of its shard."""
+    """A write to a follower fails with NOT_LEADER; a delivery fails only for that shard."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
@@ -437,7 +437,7 @@ async def test_a_follower_names_the_leader() -> None:
 async def test_a_commit_that_is_not_seen_in_time_is_unknown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Proposed, not answered in time: COMMIT_UNKNOWN names the request_id to ask again with."""
+    """A write that is not committed by its deadline gets COMMIT_UNKNOWN with its request id."""
     monkeypatch.setattr(limits, "DEADLINE_MAX_MS", 100)
     async with running() as (node, calls):
         await calls.create(ALICE)
@@ -455,8 +455,8 @@ async def test_a_commit_that_is_not_seen_in_time_is_unknown(
         assert result.retry_after_ms
 
 
-async def test_a_bug_in_one_shard_fails_its_recipients_alone(monkeypatch) -> None:
-    """The others have their mail, and must be told so."""
+async def test_a_bug_in_one_shard_fails_only_its_recipients(monkeypatch) -> None:
+    """An unexpected exception in one shard does not fail the recipients in other shards."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         await calls.create(BOB)
@@ -466,10 +466,10 @@ async def test_a_bug_in_one_shard_fails_its_recipients_alone(monkeypatch) -> Non
         assert "incident" in failed.message
 
 
-async def test_a_bug_is_answered_with_an_incident(
+async def test_a_bug_is_reported_with_an_incident_id(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The log has where it happened under the caller's number, and nothing of the mail."""
+    """An unexpected exception is logged under the client's incident id, without message content."""
 
     def broken(*_: object) -> None:
         raise KeyError(MAIL)

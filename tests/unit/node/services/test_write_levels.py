@@ -1,4 +1,4 @@
-"""Write levels above and below QUORUM: refused on arrival, met, not met, not known."""
+"""Tests of the write acknowledgement levels other than QUORUM."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ YES, NO, UNKNOWN = (
     common_pb2.LEVEL_MET_UNKNOWN,
 )
 OTHERS = tuple(replica_id(node, 1) for node in (8, 9))
-FAR = 1_000  # an index that is on disk already
+FAR = 1_000  # A log index that is beyond every write in these tests.
 
 
 each_level = pytest.mark.parametrize(
     "options", [REPLICAS, EACH_ZONE, ALL], ids=["replicas", "each_zone", "all"]
 )
 
-# ---- what a level needs
+# ---- Durability requirements ---------------------------------------------------------------------
 
 
 ZONES = {1: "a", 2: "a", 3: "b"}
@@ -56,32 +56,34 @@ ZONES = {1: "a", 2: "a", 3: "b"}
     [
         (at_least(3), {1, 2, 3}, None),
         (at_least(3), {1, 2}, Shortfall(3, 2)),
-        (at_least(1), {1}, Shortfall(2, 1)),  # never less than a majority
+        (at_least(1), {1}, Shortfall(2, 1)),  # A majority is always required.
         (everyone, {1, 2, 3}, None),
         (everyone, {1, 2}, Shortfall(3, 2)),
         (each_zone(ZONES.__getitem__), {1, 3}, None),
         (each_zone(ZONES.__getitem__), {1, 2}, Shortfall(2, 1, ("b",))),
     ],
 )
-def test_what_a_level_needs(need: Need, there: set[int], short: Shortfall | None) -> None:
-    """Of three voters in two zones."""
+def test_the_requirement_of_each_level(
+    need: Need, there: set[int], short: Shortfall | None
+) -> None:
+    """Each level's requirement reports the right shortfall for three voters in two zones."""
     assert need(there, {1, 2, 3}) == short
 
 
 @pytest.mark.parametrize(
     "need", [at_least(1), everyone, each_zone(str)], ids=["at least", "everyone", "each zone"]
 )
-def test_a_level_is_never_met_by_nobody(need: Need) -> None:
-    """Where nobody leads no voter is known, and nothing follows from that."""
+def test_a_level_is_never_met_without_voters(need: Need) -> None:
+    """No level is met if the set of voters is unknown, as it is without a leader."""
     assert need((), ()) is not None
 
 
-# ---- calls
+# ---- Writes at each level ------------------------------------------------------------------------
 
 
 @asynccontextmanager
 async def three_voters() -> AsyncIterator[tuple[FakeNode, Calls, FakeShard]]:
-    """ALICE's shard has two more voters, which have everything on disk, in zones a, a and b."""
+    """Yield a node on which ALICE's shard has three up-to-date voters in the zones a, a and b."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         shard = node.shard_of(ALICE)
@@ -95,8 +97,10 @@ async def three_voters() -> AsyncIterator[tuple[FakeNode, Calls, FakeShard]]:
 
 
 @each_level
-async def test_a_level_is_refused_on_arrival(options: common_pb2.WriteOptions) -> None:
-    """With node 9 out of contact none of them can be met: QUORUM_UNAVAILABLE, nothing written."""
+async def test_an_unreachable_level_is_rejected_before_proposing(
+    options: common_pb2.WriteOptions,
+) -> None:
+    """A write whose level needs an unreachable node gets QUORUM_UNAVAILABLE and stores nothing."""
     async with three_voters() as (node, calls, shard):
         shard.silent = {OTHERS[1]}
         rows = node.rows()
@@ -115,7 +119,7 @@ async def test_a_level_is_refused_on_arrival(options: common_pb2.WriteOptions) -
 
 @each_level
 async def test_a_level_is_waited_for(options: common_pb2.WriteOptions) -> None:
-    """Until node 9 has it on disk; writes at QUORUM pass meanwhile."""
+    """A write waits until its level is met, without delaying later writes at QUORUM."""
     async with three_voters() as (_, calls, shard):
         shard.on_disk(OTHERS[1], 1)
         waiting = asyncio.ensure_future(calls.append(ALICE, item(MAIL), write_options=options))
@@ -132,7 +136,7 @@ async def test_a_level_is_waited_for(options: common_pb2.WriteOptions) -> None:
 
 @each_level
 async def test_a_level_that_is_not_met_in_time(options: common_pb2.WriteOptions) -> None:
-    """The write stands, and the reply says that the level was not met."""
+    """A write whose level is not met by the deadline stays committed, and the response says so."""
     async with three_voters() as (_, calls, shard):
         shard.on_disk(OTHERS[1], 1)
         request = delivery_pb2.AppendMessagesRequest(
@@ -149,8 +153,8 @@ async def test_a_level_that_is_not_met_in_time(options: common_pb2.WriteOptions)
         assert again.messages == reply.messages
 
 
-async def test_a_leader_that_is_deposed_cannot_tell() -> None:
-    """It is committed; on how many disks, only the next leader hears."""
+async def test_a_deposed_leader_reports_the_level_as_unknown() -> None:
+    """A leader that is deposed while a committed write waits reports its level as UNKNOWN."""
     async with three_voters() as (_, calls, shard):
         shard.on_disk(OTHERS[1], 1)
         waiting = asyncio.ensure_future(calls.append(ALICE, item(MAIL), write_options=ALL))
@@ -160,8 +164,8 @@ async def test_a_leader_that_is_deposed_cannot_tell() -> None:
         assert (served.level_met, served.committed) == (UNKNOWN, True)
 
 
-async def test_replicas_has_to_be_told_how_many() -> None:
-    """And with other levels it means nothing."""
+async def test_replicas_is_required_only_with_its_level() -> None:
+    """`replicas` is required with the level REPLICAS and rejected with other levels."""
     async with three_voters() as (_, calls, _):
         for ack, replicas in ((common_pb2.ACK_LEVEL_REPLICAS, 0), (common_pb2.ACK_LEVEL_ALL, 3)):
             options = common_pb2.WriteOptions(ack=ack, replicas=replicas)
@@ -169,8 +173,8 @@ async def test_replicas_has_to_be_told_how_many() -> None:
             assert isinstance(error, errors.BadFieldError)
 
 
-async def test_the_default_is_the_clusters() -> None:
-    """And a request may ask for another."""
+async def test_the_cluster_sets_the_default_level() -> None:
+    """A write uses the cluster's default level unless it requests another."""
     async with three_voters() as (node, calls, shard):
         node.map.policy.default_ack = common_pb2.ACK_LEVEL_ALL
         served = (await calls.append(ALICE, item(MAIL))).served
@@ -185,13 +189,13 @@ async def test_the_default_is_the_clusters() -> None:
 
 
 async def wait_committed(calls: Calls, request: bytes) -> message_service_pb2.WaitOutcome.ValueType:
-    """What became of a request of ALICE."""
+    """Return the WaitCommitted outcome of a request in ALICE's account."""
     asked = message_service_pb2.WaitCommittedRequest(account_id=ALICE, request_id=request)
     return (await calls.messages.WaitCommitted(asked)).outcome  # type: ignore[no-any-return]
 
 
 async def test_accepted_has_to_be_allowed() -> None:
-    """By the cluster's settings, which are against it at first."""
+    """The level ACCEPTED is rejected unless the cluster's policy enables it."""
     async with three_voters() as (node, calls, _):
         rows = node.rows()
         error = await refusal(calls.append(ALICE, item(MAIL), write_options=ACCEPTED))
@@ -199,8 +203,8 @@ async def test_accepted_has_to_be_allowed() -> None:
         assert node.rows() == rows
 
 
-async def test_accepted_says_nothing_that_may_be_lost() -> None:
-    """No UID, no state, not even for a recipient; WaitCommitted tells what became of it."""
+async def test_an_accepted_response_contains_only_served() -> None:
+    """A response at level ACCEPTED has no ids or state, and WaitCommitted reports the outcome."""
     async with three_voters() as (node, calls, _):
         node.map.policy.allow_accepted = True
         appended = await calls.append(ALICE, item(MAIL), write_options=ACCEPTED)
@@ -220,8 +224,8 @@ async def test_accepted_says_nothing_that_may_be_lost() -> None:
         assert await wait_committed(calls, request_id()) == lost
 
 
-async def test_what_became_of_a_request_is_only_told_when_it_is_certain() -> None:
-    """COMMIT_UNKNOWN at the deadline; REQUEST_ID_TOO_OLD where nobody remembers."""
+async def test_wait_committed_reports_only_certain_outcomes() -> None:
+    """WaitCommitted fails instead of guessing if it times out or the request id is too old."""
     async with three_voters() as (_, calls, shard):
         asked = message_service_pb2.WaitCommittedRequest(account_id=ALICE, request_id=request_id(1))
         error = await refusal(calls.messages.WaitCommitted(asked))
@@ -233,8 +237,8 @@ async def test_what_became_of_a_request_is_only_told_when_it_is_certain() -> Non
         assert error.detail.request_id == asked.request_id
 
 
-async def test_accepted_is_answered_when_it_is_on_this_disk() -> None:
-    """Not before, and not only when it is committed; a lost leader cannot tell."""
+async def test_accepted_is_acknowledged_when_on_the_leader_disk() -> None:
+    """An ACCEPTED write returns once it is on the leader's disk, unless leadership is lost."""
     replica = new_replica()
     accepting = asyncio.create_task(replica.accept("command", deadline_s=time.monotonic() + 5))
     await asyncio.sleep(0)
