@@ -14,10 +14,10 @@ using Bytes = std::string_view;
 constexpr size_t NOT_FOUND = Bytes::npos;
 
 // The input is not of the usual kind. The Python code, which is the rule, does the work instead.
-struct Unusual {};
+struct Unsupported {};
 
-inline void require(bool usual) {
-  if (!usual) throw Unusual();
+inline void require(bool is_supported) {
+  if (!is_supported) throw Unsupported();
 }
 
 // The classes of ASCII, whatever the locale.
@@ -52,16 +52,16 @@ bool has(const vector<Item>& items, const Item& item) {
   return std::find(items.begin(), items.end(), item) != items.end();
 }
 
-inline string lowered(Bytes text) {
+inline string to_lower(Bytes text) {
   string result(text);
   for (char& c : result) c = char(lower(c));
   return result;
 }
 
 template <class View, class Test>
-View stripped(View text, Test goes) {
-  while (!text.empty() && goes(text.front())) text.remove_prefix(1);
-  while (!text.empty() && goes(text.back())) text.remove_suffix(1);
+View strip(View text, Test should_strip) {
+  while (!text.empty() && should_strip(text.front())) text.remove_prefix(1);
+  while (!text.empty() && should_strip(text.back())) text.remove_suffix(1);
   return text;
 }
 
@@ -102,14 +102,14 @@ struct BasicCursor {
   }
 
   // Whether a word comes next, in any case. It is given in lower case.
-  bool sees(Bytes word) const {
+  bool starts_with(Bytes word) const {
     for (size_t at = 0; at < word.size(); at++)
       if (lower(peek(at)) != uint8_t(word[at])) return false;
     return true;
   }
 
   bool skip(Bytes word) {
-    if (!sees(word)) return false;
+    if (!starts_with(word)) return false;
     take(word.size());
     return true;
   }

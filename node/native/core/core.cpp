@@ -7,7 +7,7 @@
 #include "results.h"
 #include "state/machine.h"
 
-enum Status : int { DONE, UNUSUAL, FAILED };
+enum Status : int { DONE, UNSUPPORTED, FAILED };
 
 struct Output {
   Status status;
@@ -24,12 +24,12 @@ struct Output {
 #endif
 
 template <class Work>
-static Output output_of(Work work) noexcept {
+static Output run_guarded(Work work) noexcept {
   try {
-    auto* made = new string(work());
-    return {DONE, made->data(), made->size(), made};
-  } catch (Unusual) {
-    return {UNUSUAL, nullptr, 0, nullptr};
+    auto* output = new string(work());
+    return {DONE, output->data(), output->size(), output};
+  } catch (Unsupported) {
+    return {UNSUPPORTED, nullptr, 0, nullptr};
   } catch (const std::exception&) {  // no memory, or a bug that a bounds check caught
     return {FAILED, nullptr, 0, nullptr};
   }
@@ -45,23 +45,23 @@ extern "C" {
 const char* mailraft_build_id() { return MAILRAFT_BUILD_ID; }
 
 Output mailraft_apply(const char* payload, size_t size, const char* rows, size_t rows_size) {
-  return output_of([=] { return machine::apply(INPUT(payload, size), INPUT(rows, rows_size)); });
+  return run_guarded([=] { return machine::apply(INPUT(payload, size), INPUT(rows, rows_size)); });
 }
 
 Output mailraft_check(const char* request, size_t size, size_t first) {
-  return output_of([=] { return deliveries::check(INPUT(request, size), first); });
+  return run_guarded([=] { return deliveries::check(INPUT(request, size), first); });
 }
 
 Output mailraft_commands(const char* request, size_t size, const char* run, size_t run_size) {
-  return output_of([=] { return deliveries::commands(INPUT(request, size), INPUT(run, run_size)); });
+  return run_guarded([=] { return deliveries::commands(INPUT(request, size), INPUT(run, run_size)); });
 }
 
 Output mailraft_derive(const char* raw, size_t size) {
-  return output_of([=] { return mime::derive(INPUT(raw, size)); });
+  return run_guarded([=] { return mime::derive(INPUT(raw, size)); });
 }
 
 Output mailraft_results(const char* reply, size_t size) {
-  return output_of([=] { return results::of(INPUT(reply, size)); });
+  return run_guarded([=] { return results::build(INPUT(reply, size)); });
 }
 
 void mailraft_free(string* owner) { delete owner; }

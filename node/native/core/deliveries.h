@@ -25,77 +25,77 @@ inline void check_recipients(const vector<Recipient>& recipients) {
   }
 }
 
-inline Zstd checked_content(const Content& content) {
+inline Zstd validate_content(const Content& content) {
   require(bool(content.raw) != bool(content.zstd));
-  Zstd given = content.raw ? Zstd{*content.raw, content.raw->size(), {}, 0} : *content.zstd;
-  require(content.raw || (given.sha256.size() == 32 && given.dictionary <= MAIL_DICTIONARY));
-  require(given.size_bytes && given.size_bytes <= INLINE_MAX_BYTES);
-  return given;
+  Zstd content_fields = content.raw ? Zstd{*content.raw, content.raw->size(), {}, 0} : *content.zstd;
+  require(content.raw || (content_fields.sha256.size() == 32 && content_fields.dictionary <= MAIL_DICTIONARY));
+  require(content_fields.size_bytes && content_fields.size_bytes <= INLINE_MAX_BYTES);
+  return content_fields;
 }
 
 // Nothing is added unless it passes.
-inline void add_checked(const Delivery& asked, NativeChecked& run) {
-  require_request_id(asked.request_id);
-  int64_t time_ms = asked.internal_time_ms;
+inline void add_checked(const Delivery& delivery, NativeChecked& run) {
+  require_request_id(delivery.request_id);
+  int64_t time_ms = delivery.internal_time_ms;
   require(-INTERNAL_TIME_MAX_MS <= time_ms && time_ms <= INTERNAL_TIME_MAX_MS);
-  check_recipients(asked.recipients);
-  Zstd given = checked_content(asked.content);
-  run.data.push_back(given.data);
-  run.sizes_bytes.push_back(given.size_bytes);
-  run.sha256s.push_back(given.sha256);
-  run.dictionaries.push_back(given.dictionary);
+  check_recipients(delivery.recipients);
+  Zstd content_fields = validate_content(delivery.content);
+  run.data.push_back(content_fields.data);
+  run.sizes_bytes.push_back(content_fields.size_bytes);
+  run.sha256s.push_back(content_fields.sha256);
+  run.dictionaries.push_back(content_fields.dictionary);
   run.internal_times_ms.push_back(time_ms);
-  for (const Recipient& each : asked.recipients) run.account_ids.push_back(each.account_id);
+  for (const Recipient& each : delivery.recipients) run.account_ids.push_back(each.account_id);
 }
 
 inline string check(Bytes request, size_t first) {
-  vector<Bytes> asked = parsed<DeliverMessagesRequest>(request).deliveries;
+  vector<Bytes> delivery = parse_message<DeliverMessagesRequest>(request).deliveries;
   NativeChecked run;
   size_t size_bytes = 0;
-  for (size_t at = first; at < asked.size() && at - first < RUN_DELIVERIES; at++) {
+  for (size_t at = first; at < delivery.size() && at - first < RUN_DELIVERIES; at++) {
     try {
-      add_checked(parsed<Delivery>(asked[at]), run);
-    } catch (Unusual) {
+      add_checked(parse_message<Delivery>(delivery[at]), run);
+    } catch (Unsupported) {
       break;
     }
     size_bytes += run.sizes_bytes.back();
     if (size_bytes >= RUN_BYTES || run.account_ids.size() >= RUN_RECIPIENTS) break;
   }
-  return serialized(run, size_bytes);
+  return serialize_message(run, size_bytes);
 }
 
-inline string derived_of(Bytes raw) {
+inline string derive_or_empty(Bytes raw) {
   try {
     return mime::derive(raw);
-  } catch (Unusual) {
+  } catch (Unsupported) {
     return "";
   }
 }
 
-inline string commands(Bytes request, Bytes opened) {
-  vector<Bytes> all_asked = parsed<DeliverMessagesRequest>(request).deliveries;
-  auto run = parsed<NativeOpened>(opened);
-  NativeCommands made;
+inline string commands(Bytes request, Bytes contents) {
+  vector<Bytes> all_deliveries = parse_message<DeliverMessagesRequest>(request).deliveries;
+  auto run = parse_message<NativeOpened>(contents);
+  NativeCommands result;
   size_t recipient = 0;
   for (size_t at = 0; at < run.raws.size(); at++) {
-    auto asked = parsed<Delivery>(all_asked.at(run.first + at));
-    Command to_nobody{};
-    to_nobody.request_id = asked.request_id;
-    to_nobody.fingerprint = run.fingerprints.at(at);
+    auto delivery = parse_message<Delivery>(all_deliveries.at(run.first + at));
+    Command base_command{};
+    base_command.request_id = delivery.request_id;
+    base_command.fingerprint = run.fingerprints.at(at);
     NewBody body{0, run.raws[at].size(), run.stored_bytes.at(at), run.sha256s.at(at)};
-    to_nobody.deliver = Deliver{body, asked.internal_time_ms, {}, {}, {}};
-    vector<Command> own;
+    base_command.deliver = Deliver{body, delivery.internal_time_ms, {}, {}, {}};
+    vector<Command> shard_commands;
     std::map<uint32_t, size_t> by_shard;
-    for (const Recipient& to : asked.recipients) {
-      auto [found, is_new] = by_shard.try_emplace(run.shards.at(recipient++), own.size());
-      if (is_new) own.push_back(to_nobody);
-      Command& command = own[found->second];
+    for (const Recipient& to : delivery.recipients) {
+      auto [entry, is_new] = by_shard.try_emplace(run.shards.at(recipient++), shard_commands.size());
+      if (is_new) shard_commands.push_back(base_command);
+      Command& command = shard_commands[entry->second];
       command.deliver->recipients.push_back({to.account_id, {}, {}, command.fingerprint});
     }
-    for (Command& each : own) made.commands.push_back(serialized(each, 256));
-    made.derived.push_back(derived_of(run.raws[at]));
+    for (Command& each : shard_commands) result.commands.push_back(serialize_message(each, 256));
+    result.derived.push_back(derive_or_empty(run.raws[at]));
   }
-  return serialized(made);
+  return serialize_message(result);
 }
 
 }  // namespace deliveries

@@ -145,14 +145,14 @@ class Writer {
 
 // Its Bytes point into `bytes`.
 template <class Message>
-Message parsed(Bytes bytes) {
+Message parse_message(Bytes bytes) {
   Message message{};
   Parser::parse(bytes, message);
   return message;
 }
 
 template <class Message>
-string serialized(Message&& message, size_t expected_bytes = 128) {
+string serialize_message(Message&& message, size_t expected_bytes = 128) {
   Writer writer;
   writer.out.reserve(expected_bytes);
   message.fields(writer);

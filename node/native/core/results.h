@@ -6,7 +6,7 @@
 
 namespace results {
 
-inline string id(char kind, uint64_t number) {
+inline string format_id(char kind, uint64_t number) {
   constexpr Bytes DIGITS = "0123456789abcdefghijklmnopqrstuv";
   string text(1, kind);
   do text.insert(1, 1, DIGITS[number % 32]);
@@ -24,7 +24,7 @@ inline uint32_t crc32c(Bytes bytes) {
   return ~crc;
 }
 
-inline string state_token(const AccountState& state) {
+inline string format_state_token(const AccountState& state) {
   constexpr Bytes LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
   string body, token = "1";
   for (uint64_t number : {uint64_t(state.restore_epoch), state.creation_index, state.modseq, {}})
@@ -37,23 +37,23 @@ inline string state_token(const AccountState& state) {
   return token;
 }
 
-inline RecipientResult result_of(const RecipientReply& answer) {
-  const StoredMessage& stored = answer.message;
-  vector<Membership> places;
+inline RecipientResult to_recipient_result(const RecipientReply& recipient_reply) {
+  const StoredMessage& stored = recipient_reply.message;
+  vector<Membership> memberships;
   for (const StoredMembership& each : stored.memberships)
-    places.push_back({id('F', each.mailbox), each.uid_validity, each.uid, each.deleted,
+    memberships.push_back({format_id('F', each.mailbox), each.uid_validity, each.uid, each.deleted,
                       each.saved_ms, each.modseq});
-  std::stable_sort(places.begin(), places.end(),
+  std::stable_sort(memberships.begin(), memberships.end(),
                    [](auto& a, auto& b) { return a.mailbox_id < b.mailbox_id; });
-  return {id('M', stored.message), std::move(places), state_token(answer.state),
-          id('B', stored.body.index) + id('-', stored.body.ordinal), id('T', stored.thread)};
+  return {format_id('M', stored.message), std::move(memberships), format_state_token(recipient_reply.state),
+          format_id('B', stored.body.index) + format_id('-', stored.body.ordinal), format_id('T', stored.thread)};
 }
 
-inline string of(Bytes reply) {
-  NativeResults made;
-  for (const RecipientReply& answer : parsed<DeliverReply>(reply).recipients)
-    made.results.push_back(answer.refusal ? "" : serialized(result_of(answer)));
-  return serialized(made);
+inline string build(Bytes reply) {
+  NativeResults output;
+  for (const RecipientReply& recipient_reply : parse_message<DeliverReply>(reply).recipients)
+    output.results.push_back(recipient_reply.refusal ? "" : serialize_message(to_recipient_result(recipient_reply)));
+  return serialize_message(output);
 }
 
 }  // namespace results

@@ -57,7 +57,7 @@ inline void append_utf8(string& out, char32_t c) {
 }
 
 inline Text guessed(Bytes content, Bytes charset) {
-  string name = lowered(charset);
+  string name = to_lower(charset);
   if (is_in(name, {"iso-8859-1", "windows-1252"})) return from_cp1252(content);
   bool is_utf8 = is_in(name, {"", "utf-8", "us-ascii"});
   if (all(content, [](uint8_t byte) { return byte < 0x80; })) {

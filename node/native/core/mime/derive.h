@@ -19,7 +19,7 @@ inline bool read_field(Field field, const vector<string>& values, Derived& deriv
   Bytes value = values.at(0);
   if (values.size() > 1 || value.size() > FIELD_MAX_BYTES) return false;
   if (!all(value, is_printable)) return false;
-  value = stripped(value, is_blank);
+  value = strip(value, is_blank);
   Envelope& envelope = derived.envelope;
   if (field <= BCC) {
     std::array lists = {&envelope.from, &envelope.sender, &envelope.reply_to,
@@ -55,8 +55,8 @@ inline vector<Bytes> answered_ids(const Derived& derived) {
 inline bool may_answer_a_person(const Header& header, const Derived& derived) {
   string people;
   for (int field = FROM; field <= BCC; field++)
-    for (const string& value : header.values[field]) people += lowered(value) + ' ';
-  auto is_nobody = [&](Bytes id) { return index_of(people, lowered(id), 0) == NOT_FOUND; };
+    for (const string& value : header.values[field]) people += to_lower(value) + ' ';
+  auto is_nobody = [&](Bytes id) { return index_of(people, to_lower(id), 0) == NOT_FOUND; };
   return !all(answered_ids(derived), is_nobody);
 }
 
@@ -95,14 +95,14 @@ inline string derive(Bytes raw) {
     made.derived.preview = look.preview;
     made.derived.has_attachment = look.attached;
     made.charset = look.charset;
-  } catch (Unusual) {
+  } catch (Unsupported) {
     made.left_body = true;
     for (Field field : {CONTENT_TYPE, TRANSFER_ENCODING, DISPOSITION, CONTENT_ID}) left.set(field);
   }
   for (int field = 0; field < FIELD_COUNT; field++)
     for (const string& value : header.values[field])
       if (left[field]) made.left_fields += string(FIELD_NAMES[field]) + ':' + value + '\n';
-  return serialized(made);
+  return serialize_message(made);
 }
 
 }  // namespace mime

@@ -13,7 +13,7 @@ inline Text encoded_word(Cursor& from) {
   bool is_base64 = from.skip("b?");
   require(is_base64 || from.skip("q?"));
   string content(from.take_until("? \t"));
-  require(from.skip("?=") && !is_hex(from.peek()) && !from.sees("?"));
+  require(from.skip("?=") && !is_hex(from.peek()) && !from.starts_with("?"));
   if (!is_base64) std::replace(content.begin(), content.end(), '_', ' ');
   content = is_base64 ? from_base64(content) : from_quoted_printable(content);
   Text text = is_utf8 ? from_utf8(content) : from_cp1252(content);
@@ -32,7 +32,7 @@ inline optional<string> decoded(Bytes value) try {
     if (!is_between_words) text += gap;
     for (char32_t c : encoded_word(from)) append_utf8(text, c);
   }
-} catch (Unusual) {
+} catch (Unsupported) {
   return {};
 }
 

@@ -27,11 +27,11 @@ inline optional<vector<Address>> addresses_of(Bytes value) {
       if (!named.skip("\"")) return {};
       named.take_while(is_blank);
     } else {
-      address.name = stripped(named.take_until(ENDS_NAME), is_blank);
+      address.name = strip(named.take_until(ENDS_NAME), is_blank);
     }
     bool in_brackets = named.skip("<");
     optional<string> name = in_brackets ? decoded(address.name) : "";
-    if (!name || (!in_brackets && from.sees("=?"))) return {};
+    if (!name || (!in_brackets && from.starts_with("=?"))) return {};
     address.name = *name;
     if (in_brackets) from = named;
     address.mailbox = from.take_until(ENDS_ATOM);
@@ -40,7 +40,7 @@ inline optional<vector<Address>> addresses_of(Bytes value) {
     if (address.host.empty() || (in_brackets && !from.skip(">"))) return {};
     from.take_while(is_blank);
     if (!in_brackets && from.skip("(")) {
-      address.name = stripped(from.take_until("\"()\\"), is_blank);
+      address.name = strip(from.take_until("\"()\\"), is_blank);
       if (!from.skip(")") || !from.at_end() || !found.empty()) return {};
       if (contains(value, "[") || contains(value, "=?") || value.size() > PART_MAX_CHARS) return {};
     }
@@ -63,7 +63,7 @@ inline optional<vector<Bytes>> ids_of(Bytes value) {
     from.take_while([](char32_t c) { return is_blank(c) || c == ','; });
   }
   if (found.empty() || found.size() > IDS_MAX) return {};
-  if (from.sees("'") || contains(from.rest, "<") || contains(value, "=?")) return {};
+  if (from.starts_with("'") || contains(from.rest, "<") || contains(value, "=?")) return {};
   return found;
 }
 

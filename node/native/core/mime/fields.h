@@ -52,7 +52,7 @@ inline Header read_header(Bytes part) {
     require(field.skip(":"));
     value = nullptr;
     for (int each = 0; each < FIELD_COUNT; each++)
-      if (name.rest.size() == FIELD_NAMES[each].size() && name.sees(FIELD_NAMES[each]))
+      if (name.rest.size() == FIELD_NAMES[each].size() && name.starts_with(FIELD_NAMES[each]))
         value = &header.values[each].emplace_back(field.rest);
   }
   header.body = from.rest;
@@ -68,9 +68,9 @@ inline Value split_value(const Header& header, Field field) {
   if (!header.has(field)) return {};
   Cursor from{header.values[field].front()};
   require(from.rest.size() <= USUAL_VALUE_BYTES && all(from.rest, is_printable));
-  Bytes kind = stripped(from.take_until(";"), is_blank);
+  Bytes kind = strip(from.take_until(";"), is_blank);
   require(kind.find_first_of("(\" \t") == NOT_FOUND);
-  return {lowered(kind), from.rest};
+  return {to_lower(kind), from.rest};
 }
 
 inline bool skip_equals(Cursor& from) {
@@ -90,7 +90,7 @@ inline Bytes boundary_of(Bytes parameters) {
     bool is_quoted = from.skip("\"");
     Bytes value = from.take_until(is_quoted ? "\"\\" : ";");
     require(!is_quoted || from.skip("\""));
-    if (lowered(name) != "boundary") continue;
+    if (to_lower(name) != "boundary") continue;
     require(!value.empty() && !is_blank(value.back()));
     return value;
   }

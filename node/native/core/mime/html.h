@@ -25,7 +25,7 @@ inline char32_t entity(TextCursor& from) {
   }
   for (auto [known, c] : NAMED)
     if (name == known) return c;
-  throw Unusual();
+  throw Unsupported();
 }
 
 inline Text unescaped(TextView escaped) {
@@ -66,7 +66,7 @@ inline bool skip_unread(TextCursor& from) {
   if (!is_in(name, {"style", "script", "title", "xml"})) return false;
   char32_t next = from.peek(name.size());
   if (next != '>' && (!is_white(next) || from.peek(name.size() + 1) == '/')) return false;
-  while (from.skip_past("</") && !Cursor{tag_name(from)}.sees(name)) continue;
+  while (from.skip_past("</") && !Cursor{tag_name(from)}.starts_with(name)) continue;
   skip_rest_of_tag(from);
   return true;
 }
@@ -86,7 +86,7 @@ inline Text lines_of_html(TextView markup) {
   Text text;
   auto add_words = [&](TextView words) {
     std::replace_copy(words.begin(), words.end(), back_inserter(text), U'\n', U' ');
-    size += depth ? 0 : stripped(words, is_white).size();
+    size += depth ? 0 : strip(words, is_white).size();
   };
   for (int token = 0; token < TOKENS_MAX && !from.at_end() && size <= ENOUGH_CHARS; token++) {
     if (!from.skip("<")) {

@@ -53,7 +53,7 @@ inline optional<bool> bare_text_is_html(Bytes part) {
   do {
     if (from.skip("content-type:")) {
       from.take_while(is_space);
-      is_html |= from.sees("text/html");
+      is_html |= from.starts_with("text/html");
       if (!from.skip("text/html") && !from.skip("text/plain")) return {};
       skip_text_parameters(from);
       if (!skip_line_end(from)) return {};

@@ -31,14 +31,14 @@ inline bool keep_unquoted(TextView text, vector<TextView>& kept) {
   bool in_quote = false;
   for (TextCursor from{text}; !from.at_end(); from.skip(line_end)) {
     TextCursor line{from.take_until(line_end)};
-    if (line.sees(">")) {
+    if (line.starts_with(">")) {
       if (in_quote) continue;
       drop_announcement(kept);
       if (!kept.empty() && size > ENOUGH_BEFORE_QUOTE_CHARS) return true;
       in_quote = true;
-    } else if (line.sees("-----") || line.sees("_____")) {
+    } else if (line.starts_with("-----") || line.starts_with("_____")) {
       if (size) return true;
-    } else if (TextView words = stripped(line.rest, is_white); !words.empty()) {
+    } else if (TextView words = strip(line.rest, is_white); !words.empty()) {
       in_quote = false;
       kept.push_back(words);
       size += words.size();

@@ -27,18 +27,18 @@ class AccountChange {
       : txn(context.txn),
         prefix(prefix),
         now_ms(context.now_ms),
-        record(txn.existing<AccountRecord>(keys::account_record(prefix))),
+        record(txn.read_existing<AccountRecord>(keys::account_record(prefix))),
         modseq(record.modseq) {
     txn.add(modseq, 1);
   }
 
-  void changed(ObjectKind object, ChangeKind change, uint64_t number, uint64_t thread = 0) {
-    if (!txn.is_dry() && changed_.emplace(object, number).second)
+  void record_change(ObjectKind object, ChangeKind change, uint64_t number, uint64_t thread = 0) {
+    if (!txn.is_dry_run() && changed_.emplace(object, number).second)
       changes_.push_back({object, change, number, thread});
   }
 
   MailboxRecord read_mailbox(uint32_t number) {
-    auto mailbox = txn.existing<MailboxRecord>(keys::mailbox_record(prefix, number));
+    auto mailbox = txn.read_existing<MailboxRecord>(keys::mailbox_record(prefix, number));
     txn.expect(mailbox.mailbox == number);
     mailbox.mailbox = number;  // a dry run goes on with it
     return mailbox;
@@ -46,30 +46,30 @@ class AccountChange {
 
   // To change in place. It is written even if nothing changes, as in Python: digests cover that.
   MailboxRecord& mailbox(uint32_t number) {
-    auto [found, is_new] = mailboxes_.try_emplace(number);
-    if (is_new) found->second = read_mailbox(number);
-    return found->second;
+    auto [entry, is_new] = mailboxes_.try_emplace(number);
+    if (is_new) entry->second = read_mailbox(number);
+    return entry->second;
   }
 
-  MailboxRecord& mailbox_of(const Target& target) {
+  MailboxRecord& resolve_target(const Target& target) {
     if (!target.role) return mailbox(target.mailbox.value_or(0));
     Bytes number = txn.get(keys::mailbox_role(prefix, *target.role));
     txn.expect(number.size() == 4);
-    return mailbox(number.empty() ? INBOX : uint32_t(keys::number_of(number)));
+    return mailbox(number.empty() ? INBOX : uint32_t(keys::decode_number(number)));
   }
 
   void count_keywords(uint32_t mailbox, const vector<Bytes>& keywords, int step) {
     for (Bytes keyword : keywords) {
-      auto [found, is_new] = keyword_counts_.try_emplace({mailbox, keyword});
+      auto [entry, is_new] = keyword_counts_.try_emplace({mailbox, keyword});
       if (is_new)
-        found->second = parsed<CountRecord>(txn.get(keys::keyword(prefix, mailbox, keyword))).count;
-      txn.add(found->second, step);
+        entry->second = parse_message<CountRecord>(txn.get(keys::keyword(prefix, mailbox, keyword))).count;
+      txn.add(entry->second, step);
     }
   }
 
-  void message_changed(MessageRecord& message) {
+  void record_message_updated(MessageRecord& message) {
     message.modseq = modseq;
-    changed(MESSAGE, UPDATED, message.message);
+    record_change(MESSAGE, UPDATED, message.message);
     txn.put(keys::message_record(prefix, message.message), message);
   }
 
@@ -81,8 +81,8 @@ class AccountChange {
     }
     txn.put(keys::account_record(prefix), record);
     for (auto& [number, each] : mailboxes_) txn.put(keys::mailbox_record(prefix, number), each);
-    for (auto& [of, count] : keyword_counts_) {
-      Key key = keys::keyword(prefix, of.first, of.second);
+    for (auto& [mailbox_and_keyword, count] : keyword_counts_) {
+      Key key = keys::keyword(prefix, mailbox_and_keyword.first, mailbox_and_keyword.second);
       count ? txn.put(key, CountRecord{FORMAT, count}) : txn.remove(key);
     }
     return {record.restore_epoch, record.creation_index, record.modseq};

@@ -7,9 +7,9 @@
 namespace delivery {
 
 // What a record says of a Deliver or an AppendItem, in whichever account.
-template <class Mail>
-MessageRecord content_of(const Context& context, const Mail& mail, size_t ordinal) {
-  const NewBody& body = mail.body;
+template <class Item>
+MessageRecord make_message_record(const Context& context, const Item& item, size_t ordinal) {
+  const NewBody& body = item.body;
   require(body.ordinal == ordinal && body.sha256.size() == 32);
   require(std::max(body.size_bytes, body.stored_bytes) <= BODY_MAX_BYTES);
   require(body.ordinal <= UINT32_MAX - context.command.body_base);
@@ -19,9 +19,9 @@ MessageRecord content_of(const Context& context, const Mail& mail, size_t ordina
   message.size_bytes = body.size_bytes;
   message.stored_bytes = body.stored_bytes;
   message.sha256 = body.sha256;
-  message.internal_time_ms = mail.internal_time_ms ? mail.internal_time_ms : context.now_ms;
-  message.derived = mail.derived;
-  message.thread_keys = mail.thread_keys;
+  message.internal_time_ms = item.internal_time_ms ? item.internal_time_ms : context.now_ms;
+  message.derived = item.derived;
+  message.thread_keys = item.thread_keys;
   return message;
 }
 
@@ -38,7 +38,7 @@ inline uint64_t join_thread(AccountChange& account, const MessageRecord& message
       unknown.push_back(digest);
       continue;
     }
-    auto row = parsed<ThreadKeyRecord>(stored);
+    auto row = parse_message<ThreadKeyRecord>(stored);
     account.txn.add(row.references, 1);
     account.txn.put(key, row);
     if (!thread) thread = row.thread;
@@ -49,20 +49,20 @@ inline uint64_t join_thread(AccountChange& account, const MessageRecord& message
   return thread;
 }
 
-inline void refer_to_body(AccountChange& account, const MessageRecord& message) {
+inline void add_body_reference(AccountChange& account, const MessageRecord& message) {
   Transaction& txn = account.txn;
   Key key = keys::blob(message.body);
-  auto blob = parsed<BlobRecord>(txn.get_new(key));
+  auto blob = parse_message<BlobRecord>(txn.get_new(key));
   if (!blob.references)
     blob = {FORMAT, 0, message.size_bytes, message.stored_bytes, message.sha256};
   txn.add(blob.references, 1);
   txn.put(key, blob);
   key = keys::blob_access(account.prefix, message.body);
-  uint64_t references = parsed<CountRecord>(txn.get_new(key)).count + 1;
+  uint64_t references = parse_message<CountRecord>(txn.get_new(key)).count + 1;
   txn.put(key, CountRecord{FORMAT, references});
 }
 
-inline void use_quota(AccountChange& account, uint64_t size_bytes) {
+inline void charge_quota(AccountChange& account, uint64_t size_bytes) {
   AccountRecord& record = account.record;
   account.txn.add(record.used_bytes, size_bytes);
   account.txn.add(record.used_messages, 1);
@@ -73,66 +73,66 @@ inline void use_quota(AccountChange& account, uint64_t size_bytes) {
 inline vector<MailboxRecord*> resolve(AccountChange& account, const vector<Target>& targets) {
   if (targets.empty()) return {&account.mailbox(INBOX)};
   require(targets.size() <= TARGETS_PER_MESSAGE_MAX);
-  vector<MailboxRecord*> found;
+  vector<MailboxRecord*> mailboxes;
   for (const Target& target : targets) {
-    MailboxRecord* mailbox = &account.mailbox_of(target);
-    if (!has(found, mailbox)) found.push_back(mailbox);
+    MailboxRecord* mailbox = &account.resolve_target(target);
+    if (!has(mailboxes, mailbox)) mailboxes.push_back(mailbox);
   }
-  return found;
+  return mailboxes;
 }
 
 inline StoredMessage store(AccountChange& account, MessageRecord message,
                            const vector<MailboxRecord*>& mailboxes, const vector<Bytes>& keywords,
                            bool deleted) {
   require_keywords(keywords);
-  use_quota(account, message.size_bytes);
+  charge_quota(account, message.size_bytes);
   message.keywords = keywords;
   message.message = account.record.next_message;
   account.txn.add(account.record.next_message, 1);
   message.created_modseq = message.modseq = account.modseq;
   message.thread = join_thread(account, message);
-  account.changed(MESSAGE, CREATED, message.message, message.thread);
-  vector<StoredMembership> places;
+  account.record_change(MESSAGE, CREATED, message.message, message.thread);
+  vector<StoredMembership> stored_memberships;
   for (MailboxRecord* mailbox : mailboxes) {
-    MembershipRecord place = memberships::join(account, *mailbox, message, deleted);
-    places.push_back(
-        {place.mailbox, mailbox->uid_validity, place.uid, deleted, place.saved_ms, place.modseq});
+    MembershipRecord membership = memberships::join(account, *mailbox, message, deleted);
+    stored_memberships.push_back(
+        {membership.mailbox, mailbox->uid_validity, membership.uid, deleted, membership.saved_ms, membership.modseq});
   }
   account.txn.put(keys::message_record(account.prefix, message.message), message);
   account.txn.put_bytes(keys::thread_member(account.prefix, message.thread, message.message), "");
-  refer_to_body(account, message);
-  return {message.message, message.thread,     message.body,  std::move(places),
+  add_body_reference(account, message);
+  return {message.message, message.thread,     message.body,  std::move(stored_memberships),
           message.modseq,  message.size_bytes, message.sha256};
 }
 
-inline DeliverReply deliver(const Context& context, const Deliver& asked) {
+inline DeliverReply deliver(const Context& context, const Deliver& action) {
   const Command& command = context.command;
-  require(!asked.recipients.empty() && asked.recipients.size() <= RECIPIENTS_PER_DELIVERY_MAX);
+  require(!action.recipients.empty() && action.recipients.size() <= RECIPIENTS_PER_DELIVERY_MAX);
   require(command.body_count == 1);
-  MessageRecord content = content_of(context, asked, 0);
+  MessageRecord content = make_message_record(context, action, 0);
   DeliverReply reply;
-  for (const DeliverRecipient& to : asked.recipients) {
-    AccountChange account(context, context.txn.prefix_of(to.account_id));
-    RecipientReply& answer = reply.recipients.emplace_back();
-    answer.message = store(account, content, resolve(account, to.targets), to.keywords, false);
-    answer.state = account.close();
+  for (const DeliverRecipient& to : action.recipients) {
+    AccountChange account(context, context.txn.get_prefix(to.account_id));
+    RecipientReply& recipient_reply = reply.recipients.emplace_back();
+    recipient_reply.message = store(account, content, resolve(account, to.targets), to.keywords, false);
+    recipient_reply.state = account.close();
     Bytes fingerprint = to.fingerprint.empty() ? command.fingerprint : to.fingerprint;
-    shard_clock::remember(context.txn, command.request_id, to.account_id,
-                          {FORMAT, fingerprint, {}, serialized(answer)});
+    shard_clock::store_request_result(context.txn, command.request_id, to.account_id,
+                          {FORMAT, fingerprint, {}, serialize_message(recipient_reply)});
   }
   return reply;
 }
 
-inline AppendOutcome append(const Context& context, AccountChange& account, const Append& asked) {
-  require(!asked.items.empty() && asked.items.size() <= MESSAGES_PER_COMMAND_MAX);
+inline AppendOutcome append(const Context& context, AccountChange& account, const Append& action) {
+  require(!action.items.empty() && action.items.size() <= MESSAGES_PER_COMMAND_MAX);
   AppendOutcome outcome;
-  for (const AppendItem& item : asked.items) {
+  for (const AppendItem& item : action.items) {
     vector<MailboxRecord*> mailboxes = resolve(account, item.targets);
     if (item.uid) {
       account.txn.expect(mailboxes.size() == 1 && item.uid >= mailboxes.at(0)->uid_next);
       mailboxes.at(0)->uid_next = item.uid;
     }
-    MessageRecord content = content_of(context, item, outcome.messages.size());
+    MessageRecord content = make_message_record(context, item, outcome.messages.size());
     outcome.messages.push_back(store(account, content, mailboxes, item.keywords, item.deleted));
   }
   return outcome;

@@ -43,7 +43,7 @@ Key join(Bytes prefix, uint8_t family, Parts... parts) {
 // The value of an index row.
 inline Key target(uint64_t message) { return Key("", message); }
 
-inline uint64_t number_of(Bytes big_endian) {
+inline uint64_t decode_number(Bytes big_endian) {
   require(big_endian.size() <= 8);
   uint64_t number = 0;
   for (uint8_t byte : big_endian) number = number << 8 | byte;
@@ -101,7 +101,7 @@ inline Key request(uint32_t bucket, Bytes request_id, Bytes account_id) {
 // 0 for a row of the shard.
 inline char32_t family_of(Bytes key) {
   Cursor from{key};
-  return from.sees(SHARD) ? 0 : from.peek(3 + from.peek(2));
+  return from.starts_with(SHARD) ? 0 : from.peek(3 + from.peek(2));
 }
 
 inline bool is_account_record(Bytes key) { return family_of(key) == 1; }

@@ -19,45 +19,45 @@ inline string run(Transaction& txn, uint64_t index, const Command& command) {
   reply.format = FORMAT;
   if (command.deliver) {
     reply.deliver = delivery::deliver(context, *command.deliver);
-    return txn.is_dry() ? "" : serialized(reply);
+    return txn.is_dry_run() ? "" : serialize_message(reply);
   }
   require(command.body_count == (append ? append->items.size() : 0));
   Bytes account_id = append ? append->account_id : modify ? modify->account_id : move->account_id;
-  AccountChange account(context, txn.prefix_of(account_id));
+  AccountChange account(context, txn.get_prefix(account_id));
   if (append) reply.append = delivery::append(context, account, *append);
   if (modify) reply.changed = modify_keywords(account, *modify);
   if (move) reply.mapped = move_messages(account, *move);
   reply.state = account.close();
-  string answer = serialized(reply);
-  require(answer.size() <= REPLY_MAX_BYTES);
-  shard_clock::remember(txn, command.request_id, account_id,
-                        {FORMAT, command.fingerprint, answer, {}});
-  return answer;
+  string serialized_reply = serialize_message(reply);
+  require(serialized_reply.size() <= REPLY_MAX_BYTES);
+  shard_clock::store_request_result(txn, command.request_id, account_id,
+                        {FORMAT, command.fingerprint, serialized_reply, {}});
+  return serialized_reply;
 }
 
-inline string run_until(const CommandBatch& batch, const NativeRows& given, size_t end) {
-  Transaction txn(given);
+inline string run_until(const CommandBatch& batch, const NativeRows& input, size_t end) {
+  Transaction txn(input);
   vector<string> replies;
-  for (size_t at = given.first; at < end; at++) {
+  for (size_t at = input.first; at < end; at++) {
     try {
-      replies.push_back(run(txn, given.index, parsed<Command>(batch.commands.at(at))));
-    } catch (Unusual) {
-      if (txn.is_dry()) break;
-      return run_until(batch, given, at);  // anew, so that nothing is left of this one
+      replies.push_back(run(txn, input.index, parse_message<Command>(batch.commands.at(at))));
+    } catch (Unsupported) {
+      if (txn.is_dry_run()) break;
+      return run_until(batch, input, at);  // anew, so that nothing is left of this one
     }
   }
   NativeApplied& result = txn.result();
-  if (!txn.is_dry()) {
+  if (!txn.is_dry_run()) {
     result.whole = replies.size() == batch.commands.size();
     result.replies = std::move(replies);
   }
-  return serialized(result, 5 * result.digest_input.size() / 2);
+  return serialize_message(result, 5 * result.digest_input.size() / 2);
 }
 
 inline string apply(Bytes payload, Bytes rows) {
-  auto batch = parsed<CommandBatch>(payload);
+  auto batch = parse_message<CommandBatch>(payload);
   require(batch.format == FORMAT);
-  return run_until(batch, parsed<NativeRows>(rows), batch.commands.size());
+  return run_until(batch, parse_message<NativeRows>(rows), batch.commands.size());
 }
 
 }  // namespace machine

@@ -19,7 +19,7 @@ constexpr size_t LOOKUPS_MAX = 3 * MESSAGES_PER_COMMAND_MAX;
 inline bool add(AccountChange& account, uint64_t number, Selected& selected) {
   Bytes stored = account.txn.get(keys::message_record(account.prefix, number));
   if (stored.empty()) return false;
-  MessageRecord& message = selected.messages.emplace_back(parsed<MessageRecord>(stored));
+  MessageRecord& message = selected.messages.emplace_back(parse_message<MessageRecord>(stored));
   require(message.message == number);
   require_keywords(message.keywords);
   return true;
@@ -31,19 +31,19 @@ inline void require_ranges(const vector<uint32_t>& ranges) {
     require((at ? ranges[at - 1] : 0) < ranges[at] && ranges[at] <= ranges[at + 1]);
 }
 
-inline Selected by_uid(AccountChange& account, const UidSelection& asked) {
+inline Selected by_uid(AccountChange& account, const UidSelection& request) {
   Transaction& txn = account.txn;
-  MailboxRecord mailbox = account.read_mailbox(asked.mailbox);
-  txn.expect(mailbox.uid_validity == asked.uid_validity);
-  require_ranges(asked.ranges);
+  MailboxRecord mailbox = account.read_mailbox(request.mailbox);
+  txn.expect(mailbox.uid_validity == request.uid_validity);
+  require_ranges(request.ranges);
   Selected selected;
-  selected.mailbox = asked.mailbox;
+  selected.mailbox = request.mailbox;
   size_t lookups = 0, found = 0, wanted = 0;
-  for (size_t at = 0; at < asked.ranges.size(); at += 2) {
-    uint32_t first = asked.ranges[at], last = asked.ranges[at + 1];
+  for (size_t at = 0; at < request.ranges.size(); at += 2) {
+    uint32_t first = request.ranges[at], last = request.ranges[at + 1];
     for (uint32_t uid = first; uid <= last && uid < mailbox.uid_next; uid++) {
       require(++lookups <= LOOKUPS_MAX);
-      Key key = keys::uid(account.prefix, asked.mailbox, uid);
+      Key key = keys::uid(account.prefix, request.mailbox, uid);
       Bytes target = txn.get(key);
       if (txn.is_wanted(key) && ++wanted > MESSAGES_PER_COMMAND_MAX) return selected;
       if (target.empty()) continue;
@@ -51,21 +51,21 @@ inline Selected by_uid(AccountChange& account, const UidSelection& asked) {
         selected.resume_uid = uid;
         return selected;
       }
-      bool is_there = add(account, keys::number_of(target), selected);
-      auto place = is_there ? memberships::find(selected.messages.back(), asked.mailbox) : nullptr;
-      txn.expect(place && place->uid == uid);
+      bool exists = add(account, keys::decode_number(target), selected);
+      auto membership = exists ? memberships::find(selected.messages.back(), request.mailbox) : nullptr;
+      txn.expect(membership && membership->uid == uid);
     }
   }
   return selected;
 }
 
-inline Selected select(AccountChange& account, const Selection& asked) {
+inline Selected select(AccountChange& account, const Selection& request) {
   require(!account.record.doomed_mailboxes);
-  require(asked.messages.size() <= (asked.uids ? 0 : MESSAGES_PER_COMMAND_MAX));
-  if (asked.uids) return by_uid(account, *asked.uids);
-  require(std::set(asked.messages.begin(), asked.messages.end()).size() == asked.messages.size());
+  require(request.messages.size() <= (request.uids ? 0 : MESSAGES_PER_COMMAND_MAX));
+  if (request.uids) return by_uid(account, *request.uids);
+  require(std::set(request.messages.begin(), request.messages.end()).size() == request.messages.size());
   Selected selected;
-  for (uint64_t number : asked.messages)
+  for (uint64_t number : request.messages)
     if (!add(account, number, selected)) selected.not_found.push_back(number);
   return selected;
 }

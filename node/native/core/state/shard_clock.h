@@ -8,7 +8,7 @@ namespace shard_clock {
 
 // Returns the time in force. Python forgets what falls out of the window.
 inline int64_t advance(Transaction& txn, int64_t time_ms) {
-  auto clock = txn.existing<ClockRecord>(keys::shard_clock());
+  auto clock = txn.read_existing<ClockRecord>(keys::shard_clock());
   require(clock.clock_ms >= 0 && std::max(clock.clock_ms, time_ms) <= TIME_MAX_MS);
   if (time_ms <= clock.clock_ms) return clock.clock_ms;
   txn.expect((time_ms - REQUEST_ID_WINDOW_MS) / REQUEST_BUCKET_MS <= clock.oldest_bucket);
@@ -17,26 +17,26 @@ inline int64_t advance(Transaction& txn, int64_t time_ms) {
   return time_ms;
 }
 
-inline int64_t time_of(Bytes request_id) { return keys::number_of(request_id.substr(0, 6)); }
+inline int64_t get_timestamp_ms(Bytes request_id) { return keys::decode_number(request_id.substr(0, 6)); }
 
 inline void check_request_id(Transaction& txn, Bytes request_id, int64_t now_ms) {
   if (request_id.empty()) return;
   require_request_id(request_id);
-  int64_t ahead_ms = time_of(request_id) - now_ms;
+  int64_t ahead_ms = get_timestamp_ms(request_id) - now_ms;
   txn.expect(-REQUEST_ID_WINDOW_MS <= ahead_ms && ahead_ms <= REQUEST_ID_FUTURE_MS);
 }
 
 // A request that was done before is unusual: Python answers it as then.
-inline void remember(Transaction& txn, Bytes request_id, Bytes account_id, RequestRecord answer) {
+inline void store_request_result(Transaction& txn, Bytes request_id, Bytes account_id, RequestRecord record) {
   if (request_id.empty()) return;
-  uint32_t bucket = uint32_t(time_of(request_id) / REQUEST_BUCKET_MS);
+  uint32_t bucket = uint32_t(get_timestamp_ms(request_id) / REQUEST_BUCKET_MS);
   Key key = keys::request(bucket, request_id, account_id);
-  auto clock = txn.existing<ClockRecord>(keys::shard_clock());
-  auto requests = parsed<CountRecord>(txn.get(keys::request_count(bucket)));
+  auto clock = txn.read_existing<ClockRecord>(keys::shard_clock());
+  auto requests = parse_message<CountRecord>(txn.get(keys::request_count(bucket)));
   txn.expect(txn.get(key).empty() && clock.request_count < REQUESTS_PER_SHARD_MAX);
   txn.add(clock.request_count, 1);
   txn.add(requests.count, 1);
-  txn.put(key, answer);
+  txn.put(key, record);
   txn.put(keys::shard_clock(), clock);
   txn.put(keys::request_count(bucket), CountRecord{FORMAT, requests.count});
 }

@@ -14,18 +14,18 @@
 
 class Transaction {
  public:
-  explicit Transaction(const NativeRows& given) : continues_entry_(given.first) {
-    rows_.reserve(4 * given.keys.size());
-    for (size_t at = 0; at < given.keys.size(); at++)
-      rows_[given.keys[at]].value = given.values.at(at);
-    for (size_t at = 0; at < given.account_ids.size(); at++)
-      prefixes_[given.account_ids[at]] = given.prefixes.at(at);
+  explicit Transaction(const NativeRows& input) : continues_entry_(input.first) {
+    rows_.reserve(4 * input.keys.size());
+    for (size_t at = 0; at < input.keys.size(); at++)
+      rows_[input.keys[at]].value = input.values.at(at);
+    for (size_t at = 0; at < input.account_ids.size(); at++)
+      prefixes_[input.account_ids[at]] = input.prefixes.at(at);
   }
 
-  bool is_dry() const { return is_dry_; }
+  bool is_dry_run() const { return is_dry_run_; }
 
   // As require(), of what depends on rows: a dry run cannot know.
-  void expect(bool usual) const { require(usual || is_dry_); }
+  void expect(bool is_supported) const { require(is_supported || is_dry_run_); }
 
   // A counter that would leave its range is damaged, and Python stops the replica.
   template <class Step>
@@ -34,24 +34,24 @@ class Transaction {
   }
 
   // The core cannot hash. Until it is given, a dry run goes on as if the account were in slot 0.
-  Bytes prefix_of(Bytes account_id) {
+  Bytes get_prefix(Bytes account_id) {
     require(account_id.size() <= ACCOUNT_ID_MAX_BYTES);
-    auto [found, is_new] = prefixes_.try_emplace(account_id);
+    auto [entry, is_new] = prefixes_.try_emplace(account_id);
     if (is_new) {
-      want(result_.wanted_account_ids, account_id);
-      found->second = keep(Key("", uint16_t(0), uint8_t(account_id.size()), account_id));
+      request_row(result_.wanted_account_ids, account_id);
+      entry->second = copy_to_arena(Key("", uint16_t(0), uint8_t(account_id.size()), account_id));
     }
-    require(!found->second.empty());
-    return found->second;
+    require(!entry->second.empty());
+    return entry->second;
   }
 
   // Empty if there is none: no row that is read has an empty value.
   Bytes get(Bytes key) {
-    auto found = rows_.find(key);
-    if (found != rows_.end()) return found->second.value;
-    Bytes kept = keep(key);
-    rows_[kept].wanted = true;
-    want(keys::is_read_often(kept) ? result_.wanted_hot_keys : result_.wanted_keys, kept);
+    auto entry = rows_.find(key);
+    if (entry != rows_.end()) return entry->second.value;
+    Bytes copy = copy_to_arena(key);
+    rows_[copy].wanted = true;
+    request_row(keys::is_read_often(copy) ? result_.wanted_hot_keys : result_.wanted_keys, copy);
     return {};
   }
 
@@ -63,36 +63,36 @@ class Transaction {
   }
 
   template <class Record>
-  Record existing(Bytes key) {
+  Record read_existing(Bytes key) {
     Bytes value = get(key);
     expect(!value.empty());
-    return parsed<Record>(value);
+    return parse_message<Record>(value);
   }
 
   void put_bytes(Bytes key, Bytes value) {
-    if (!is_dry_) rows_[keep(key)] = {keep(value), PUT, false};
+    if (!is_dry_run_) rows_[copy_to_arena(key)] = {copy_to_arena(value), PUT, false};
   }
 
   template <class Record>
   void put(Bytes key, Record&& record) {
-    if (is_dry_) return;
+    if (is_dry_run_) return;
     writer_.out.clear();
     record.fields(writer_);
     put_bytes(key, writer_.out);
   }
 
   void remove(Bytes key) {
-    if (!is_dry_) rows_[keep(key)] = {{}, DELETE, false};
+    if (!is_dry_run_) rows_[copy_to_arena(key)] = {{}, DELETE, false};
   }
 
   // What is wanted, or else what was written. It points into this transaction.
   NativeApplied& result() {
-    if (is_dry_) return result_;
+    if (is_dry_run_) return result_;
     vector<std::pair<Bytes, const Row*>> written;
     for (const auto& [key, row] : rows_)
       if (row.effect) written.emplace_back(key, &row);
     std::sort(written.begin(), written.end(), [](auto& a, auto& b) { return a.first < b.first; });
-    result_.digest_input.reserve(kept_bytes_ + 9 * written.size());
+    result_.digest_input.reserve(arena_bytes_ + 9 * written.size());
     for (auto [key, row] : written) {
       result_.digest_input += char(row->effect);
       digest(key);
@@ -116,15 +116,15 @@ class Transaction {
     bool wanted;
   };
 
-  Bytes keep(Bytes bytes) {
-    auto* kept = static_cast<char*>(memory_.allocate(bytes.size(), 1));
-    kept_bytes_ += bytes.size();
-    return {kept, bytes.copy(kept, bytes.size())};
+  Bytes copy_to_arena(Bytes bytes) {
+    auto* copy = static_cast<char*>(memory_.allocate(bytes.size(), 1));
+    arena_bytes_ += bytes.size();
+    return {copy, bytes.copy(copy, bytes.size())};
   }
 
-  void want(vector<Bytes>& wanted, Bytes what) {
-    wanted.push_back(what);
-    is_dry_ = true;
+  void request_row(vector<Bytes>& wanted, Bytes key) {
+    wanted.push_back(key);
+    is_dry_run_ = true;
   }
 
   void digest(Bytes part) {
@@ -135,10 +135,10 @@ class Transaction {
 
   // What keys, values and parsed records point into.
   std::pmr::monotonic_buffer_resource memory_{16 * 1024};
-  size_t kept_bytes_ = 0;
+  size_t arena_bytes_ = 0;
   Writer writer_;
   std::pmr::unordered_map<Bytes, Row> rows_{&memory_};
   std::pmr::unordered_map<Bytes, Bytes> prefixes_{&memory_};
   NativeApplied result_{};
-  bool continues_entry_, is_dry_ = false;
+  bool continues_entry_, is_dry_run_ = false;
 };
