@@ -1,18 +1,18 @@
-"""Finds messages by conditions, page by page, in bounded steps (RFC 8621 section 4.4).
+"""Searches an account's messages page by page, with bounded work (RFC 8621 section 4.4).
 
-The order that is asked decides how:
+The requested sort order determines the strategy:
 
-  walked   by received time, or by UID in one mailbox: the index rows are walked in that order, from
-           the end of the page before. A page ends when it is full, after EXAMINED_MAX messages, or
-           when its time is over. Mail may arrive and go: each message that stays is found exactly
-           once.
-  sorted   any other order: each page looks at all messages in scope, and has the first behind the
-           page before. It pauses when its time is over.
-           Refused where the scope has more than SORTED_MAX messages.
+- An index scan serves a sort by received time, or by UID in one mailbox. It resumes where the
+  previous page ended. A page ends when it is full, after EXAMINED_MAX messages, or when its time
+  slice expires. Messages may be added and removed between pages, and each message that stays is
+  returned exactly once.
+- Any other order needs a full sort. Each page examines all messages in scope and returns the first
+  ones after the previous page, pausing whenever its time slice expires. The search is rejected if
+  the scope has more than SORTED_MAX messages.
 
-Where a message is in the order does not change while it stays, moved and linked as it may be
-(search_walks.py); in the sorted orders its number breaks ties. With collapsed threads one shows if
-no other match of its thread comes before it (threads.py).
+The position of a message in the order does not change when it is moved or copied (see
+search_scans.py). In a full sort, the message number breaks ties. When threads are collapsed, a
+message is listed if no other match in its thread sorts before it (see threads.py).
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from mailraft.node.mailstore.queries.filters import Candidate, Test, unsupported
 from mailraft.node.mailstore.queries.threads import Collapse, Threads
 from mailraft.wire.derived_text import address_text
 
-EXAMINED_MAX = 2_000  # messages that a walked page looks at
-SORTED_MAX = 10_000  # messages in scope of a sorted search
+EXAMINED_MAX = 2_000  # The maximum number of messages that one page of an index scan examines.
+SORTED_MAX = 10_000  # The maximum number of messages in the scope of a full sort.
 SORT_KEYS_MAX = 4
-# A text sorts by its beginning: page tokens hold it.
+# Text is sorted by a prefix of this length, because page tokens contain the sort key.
 SORT_TEXT_MAX_BYTES = 128
 
 _NUMBER = struct.Struct(">Q")
@@ -51,7 +51,10 @@ _SUBJECT_CHARS_MAX = (
 
 
 class Property(enum.IntEnum):
-    """As mailraft.v1.SortProperty."""
+    """A message property that results can be sorted by.
+
+    The values match mailraft.v1.SortProperty.
+    """
 
     RECEIVED = 1
     UID = 2
@@ -62,16 +65,18 @@ class Property(enum.IntEnum):
     TO = 7
 
 
-SortKey = tuple[Property, bool]  # descending?
+SortKey = tuple[Property, bool]  # The flag is True for descending order.
 _Records = list[record_pb2.MessageRecord]
 
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """mailbox 0: all. sort: one key or more. Found is what the test does not rule out: a page has
-    `count` messages that match, or `texts` of which only their text decides.
+    """The parameters of one page of a search.
 
-    threads: what the test asks, if it does; its over() says when the page shall pause or end.
+    `mailbox` is 0 to search all mailboxes, and `sort` has at least one key. A page contains the
+    messages that the predicate `test` does not rule out. It is full when it has `count` definite
+    matches, or `texts` messages whose match depends on their text. `threads` reads threads for the
+    predicate and tells the search when its time slice has expired.
     """
 
     account_id: str
@@ -81,24 +86,26 @@ class Query:
     count: int
     threads: Threads
     texts: int = 1
-    collapse: bool = False  # to the first match of each thread
-    # Over all mailboxes: pages end in places that nodes before 0.4.0 do not know.
+    collapse: bool = False  # Return only the first match of each thread.
+    # In a search of all mailboxes, use the cursor format that nodes before 0.4.0 do not support.
     by_number: bool = True
-    # Rising ranges of the mailbox outside of which nothing matches; none: that is not known.
+    # Ascending UID ranges that contain all matches, or empty if no such restriction is known.
     uids: Sequence[tuple[int, int]] = ()
 
 
 @dataclass(slots=True)
 class Found:
-    """One page."""
+    """One page of search results, including the candidates whose text must still be checked."""
 
     messages: list[record_pb2.MessageRecord] = field(default_factory=list)
-    positions: list[bytes] = field(default_factory=list)  # of each: where a page behind it begins
+    # For each message, the position at which a page that follows it would start.
+    positions: list[bytes] = field(default_factory=list)
     examined: int = 0
-    following: bytes = b""  # where the next page goes on; empty: all was looked at
-    unsure: set[int] = field(default_factory=set)  # by message: only their text decides
-    # With collapsed threads, by message: those of its thread before it of which the test does not
-    # know. If one of them matches, this one does not show.
+    following: bytes = b""  # The position of the next page, or empty if the search is complete.
+    # The numbers of the messages whose match depends on their text.
+    unsure: set[int] = field(default_factory=set)
+    # When threads are collapsed: for each message number, the earlier messages of its thread whose
+    # match depends on their text. The message is omitted if any of them matches.
     rivals: dict[int, _Records] = field(default_factory=dict)
 
     def add(
@@ -116,22 +123,24 @@ class Found:
         return len(self.messages) - unsure >= query.count or unsure >= query.texts
 
 
-Work = Generator[None, None, Found]  # yields where it may pause
+Work = Generator[None, None, Found]  # The generator yields wherever the search may be paused.
 
 
 def search(view: View, query: Query, position: bytes = b"") -> Work:
-    """The page behind `position` (empty: the first). Raises FILTER_UNSUPPORTED for an order that
-    cannot be paged in bounded memory, ValueError for a position that no page ended at.
+    """Return a generator that computes the page of search results after `position`.
+
+    An empty position gives the first page. Raises FILTER_UNSUPPORTED for a sort order that cannot
+    be paged in bounded memory, and ValueError for an invalid position.
     """
     first, _ = query.sort[0]
     if not query.mailbox and any(wanted is Property.UID for wanted, _ in query.sort):
-        raise unsupported("sort by UID without a mailbox")
+        raise unsupported("sorting by UID without a mailbox")
     if len(query.sort) == 1 and first in (Property.RECEIVED, Property.UID):
         return _walk(view, query, position)
     return _sorted(view, query, position)
 
 
-# ---- walked --------------------------------------------------------------------------------------
+# ---- Searching by index scan ---------------------------------------------------------------------
 
 
 def _walk_for(query: Query, position: bytes) -> search_walks.Walk:
@@ -156,7 +165,7 @@ def _walk(view: View, query: Query, position: bytes) -> Work:
     while chunk := list(islice(rows, search_walks.ROWS_AT_ONCE)):
         stored = view.get_many(keys.messages_named(prefix, [message for _, message in chunk]))
         for (place, _), each in zip(chunk, stored, strict=True):
-            assert each is not None, "an index row names a message that is not there"
+            assert each is not None, "an index row refers to a missing message"
             record = deleted_mailboxes.message(each, cleared)
             late = threads.paused or threads.over()
             late = late or (record is not None and _costs_too_much(threads, record.thread))
@@ -184,23 +193,23 @@ def _collapse(query: Query, key_of: Callable[[Candidate], Any]) -> Collapse | No
 
 
 def _costs_too_much(threads: Threads, thread: int) -> bool:
-    """Whether the next page shall read this thread: this one read enough of others."""
+    """Return whether this page has read too many thread members to start another thread."""
     return threads.read >= EXAMINED_MAX and thread not in threads
 
 
-# ---- sorted --------------------------------------------------------------------------------------
+# ---- Searching by full sort ----------------------------------------------------------------------
 
 
 def _sorted(view: View, query: Query, position: bytes) -> Work:
     if len(query.sort) > SORT_KEYS_MAX:
-        raise unsupported(f"a sort by more than {SORT_KEYS_MAX} properties")
+        raise unsupported(f"sorting by more than {SORT_KEYS_MAX} properties")
     prefix, cleared = queries.readable(view, query.account_id)
     _check_scope(view, query, cleared)
     key_of = _key_maker(query.sort, query.mailbox)
     collapse = _collapse(query, key_of)
     found = Found()
     rows: list[tuple[bytes, record_pb2.MessageRecord, _Records, bool]] = []
-    most = query.count + query.texts  # of a page
+    most = query.count + query.texts  # The maximum number of results in a page.
     for records in _scope(view, prefix, query, cleared):
         for record in records:
             found.examined += 1
@@ -228,21 +237,21 @@ def _sorted(view: View, query: Query, position: bytes) -> Work:
 def _check_scope(view: View, query: Query, cleared: deleted_mailboxes.Cleared) -> None:
     if query.mailbox:
         total = queries.mailbox(view, query.account_id, query.mailbox).total_messages
-    elif not cleared:  # else the account counts messages of deleted mailboxes too
+    elif not cleared:  # Otherwise the account's counter includes the messages of deleted mailboxes.
         total = queries.account(view, query.account_id).used_messages
     else:
         total = sum(each.total_messages for each in search_walks.filled(view, query.account_id))
     if total > SORTED_MAX:
-        raise unsupported(f"this order of more than {SORTED_MAX} messages")
+        raise unsupported(f"sorting more than {SORTED_MAX} messages in this order")
 
 
 def _scope(
     view: View, prefix: bytes, query: Query, cleared: deleted_mailboxes.Cleared
 ) -> Iterator[list[record_pb2.MessageRecord]]:
-    """Those that are there now, and stay until they are read: each once."""
+    """Return an iterator over chunks of the messages in a search's scope, each message once."""
     if query.mailbox:
         return _of_mailboxes(view, prefix, [query.mailbox], cleared)
-    if cleared:  # not by all messages: those that are deleted may be many more
+    if cleared:  # Use the mailbox indexes, because deleted messages may far outnumber the others.
         filled = [each.mailbox for each in search_walks.filled(view, query.account_id)]
         return _of_mailboxes(view, prefix, filled, cleared)
     return _of_account(view, prefix)
@@ -251,7 +260,8 @@ def _scope(
 def _of_mailboxes(
     view: View, prefix: bytes, mailboxes: Sequence[int], cleared: deleted_mailboxes.Cleared
 ) -> Iterator[list[record_pb2.MessageRecord]]:
-    # Listed at once: what is moved between two of them while the search pauses is found too.
+    # The indexes are read in one go, so a message that moves between two mailboxes while the search
+    # pauses is not missed.
     listed = list(
         dict.fromkeys(
             message
@@ -280,7 +290,9 @@ def _of_account(view: View, prefix: bytes) -> Iterator[list[record_pb2.MessageRe
 
 
 def _key_maker(sort: Sequence[SortKey], mailbox: int) -> Callable[[Candidate], bytes]:
-    """Bytes that sort as the messages shall; the message's number breaks ties."""
+    """Return a function that computes a message's binary sort key, with its number as
+    tiebreaker.
+    """
     text_max_bytes = SORT_TEXT_MAX_BYTES // len(sort)
 
     def make(candidate: Candidate) -> bytes:

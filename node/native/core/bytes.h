@@ -1,4 +1,4 @@
-// Strings of bytes, a cursor that cannot leave them, and how the core gives work back.
+// Byte string helpers, a bounds-checked cursor, and the exception that falls back to Python.
 #pragma once
 
 #include <algorithm>
@@ -13,14 +13,15 @@ using std::optional, std::string, std::vector;
 using Bytes = std::string_view;
 constexpr size_t NOT_FOUND = Bytes::npos;
 
-// The input is not of the usual kind. The Python code, which is the rule, does the work instead.
+// Thrown when the fast path does not support the input. The caller then uses the Python
+// implementation, which is the reference.
 struct Unsupported {};
 
 inline void require(bool is_supported) {
   if (!is_supported) throw Unsupported();
 }
 
-// The classes of ASCII, whatever the locale.
+// ASCII character classes that do not depend on the locale.
 inline bool is_digit(char32_t c) { return c >= '0' && c <= '9'; }
 inline bool is_letter(char32_t c) { return (c | 32) >= 'a' && (c | 32) <= 'z'; }
 inline bool is_word(char32_t c) { return is_letter(c) || is_digit(c) || c == '_'; }
@@ -65,14 +66,14 @@ View strip(View text, Test should_strip) {
   return text;
 }
 
-// Reads bytes or characters from the front. All parsers read through it.
+// A bounds-checked reader of bytes or characters. All parsers read their input through it.
 template <class View>
 struct BasicCursor {
   View rest;
 
   bool at_end() const { return rest.empty(); }
 
-  // 0 behind the end.
+  // Returns the character at the given distance without consuming it, or 0 past the end.
   char32_t peek(size_t ahead = 0) const {
     return ahead < rest.size() ? std::make_unsigned_t<typename View::value_type>(rest[ahead]) : 0;
   }
@@ -101,7 +102,7 @@ struct BasicCursor {
     return take_while([stops](char32_t c) { return !is_in(c, stops); });
   }
 
-  // Whether a word comes next, in any case. It is given in lower case.
+  // Returns whether the input continues with `word`, ignoring case. `word` must be in lower case.
   bool starts_with(Bytes word) const {
     for (size_t at = 0; at < word.size(); at++)
       if (lower(peek(at)) != uint8_t(word[at])) return false;
@@ -114,7 +115,7 @@ struct BasicCursor {
     return true;
   }
 
-  // Behind the next such word, or to the end.
+  // Skips past the next occurrence of `word`, or to the end. Returns whether the word was found.
   bool skip_past(Bytes word) {
     for (; !at_end(); take(1))
       if (skip(word)) return true;

@@ -1,4 +1,5 @@
-// The C interface of the core, which library.py calls. Pure functions from bytes to bytes.
+// The C interface of the native core, which library.py calls. Each function is pure and maps input
+// bytes to output bytes.
 
 #include <exception>
 
@@ -13,10 +14,10 @@ struct Output {
   Status status;
   const char* data;
   size_t size;
-  string* owner;  // for mailraft_free
+  string* owner;  // The caller passes this to mailraft_free.
 };
 
-// The address sanitizer knows the bounds of a copy exactly, and not those within Python's memory.
+// AddressSanitizer cannot check bounds inside Python's memory, so sanitized builds copy the input.
 #ifdef __SANITIZE_ADDRESS__
 #define INPUT(first, size) Bytes(size ? vector<char>(first, first + size).data() : "", size)
 #else
@@ -30,12 +31,12 @@ static Output run_guarded(Work work) noexcept {
     return {DONE, output->data(), output->size(), output};
   } catch (Unsupported) {
     return {UNSUPPORTED, nullptr, 0, nullptr};
-  } catch (const std::exception&) {  // no memory, or a bug that a bounds check caught
+  } catch (const std::exception&) {  // Out of memory, or a failed bounds check.
     return {FAILED, nullptr, 0, nullptr};
   }
 }
 
-#ifndef MAILRAFT_BUILD_ID  // setup.py defines it (build_id.py)
+#ifndef MAILRAFT_BUILD_ID  // setup.py defines this (see build_id.py).
 #define MAILRAFT_BUILD_ID ""
 #endif
 

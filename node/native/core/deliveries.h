@@ -1,5 +1,6 @@
-// Checks the deliveries of a request, and makes their commands (services/writing/parts.py).
-// One that would be refused is unusual, so each error has one text: Python's.
+// Validates the deliveries of a request and builds their commands, like
+// services/writing/shard_commands.py. An invalid delivery falls back to Python, so that error
+// messages are defined in only one place.
 #pragma once
 
 #include <map>
@@ -13,7 +14,8 @@ namespace deliveries {
 constexpr size_t INLINE_MAX_BYTES = 131'072;
 constexpr uint32_t MAIL_DICTIONARY = 1;
 constexpr int64_t INTERNAL_TIME_MAX_MS = 281'474'976'710'655;
-// A run ends behind the delivery that reaches one of these: the event loop waits for each call.
+// A run of deliveries ends when it reaches one of these limits, because each call blocks the event
+// loop.
 constexpr size_t RUN_DELIVERIES = 32, RUN_RECIPIENTS = 256, RUN_BYTES = 131'072;
 
 inline void check_recipients(const vector<Recipient>& recipients) {
@@ -33,7 +35,7 @@ inline Zstd validate_content(const Content& content) {
   return content_fields;
 }
 
-// Nothing is added unless it passes.
+// Validates a delivery and appends it to the run. The run is unchanged if validation fails.
 inline void add_checked(const Delivery& delivery, NativeChecked& run) {
   require_request_id(delivery.request_id);
   int64_t time_ms = delivery.internal_time_ms;

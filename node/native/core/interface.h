@@ -1,4 +1,4 @@
-// What goes in and out: native.proto, and the messages of API v1 that the core reads or writes.
+// The input and output messages of the native core, from native.proto and the v1 API.
 #pragma once
 
 #include "protobuf.h"

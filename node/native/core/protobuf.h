@@ -1,7 +1,8 @@
-// Reads and writes protobuf messages as plain structs, which list their fields in `fields`.
+// Parses and serializes protobuf messages as plain structs that declare their fields with FIELDS.
 //
-// It reads only what protobuf itself writes: known fields in ascending order. So a field that is
-// added to a .proto and not to its struct sends the work to Python; it is never ignored.
+// The parser accepts only known fields in ascending order, as protobuf itself writes them. A field
+// that is added to a .proto file but not to its struct therefore causes a fallback to Python, and
+// is never ignored.
 #pragma once
 
 #include <limits>
@@ -9,7 +10,7 @@
 
 #include "bytes.h"
 
-// Repeated numbers, which travel in one field.
+// A repeated numeric field in packed encoding.
 template <class Number>
 struct Packed : vector<Number> {};
 
@@ -90,14 +91,14 @@ class Parser {
   }
 
   Cursor from_;
-  uint32_t tag_;  // of the next field; 0 at the end
+  uint32_t tag_;  // The tag of the next field, or 0 at the end of the message.
 };
 
 class Writer {
  public:
   string out;
 
-  // Zero and empty strings are left out. A message is written even if it is empty.
+  // Omits zeros and empty strings, but writes a nested message even if it is empty.
   template <class Value>
   Writer& operator()(uint32_t field, Value& value) {
     if constexpr (std::is_integral_v<Value> || std::is_convertible_v<Value, Bytes>)
@@ -143,7 +144,7 @@ class Writer {
   }
 };
 
-// Its Bytes point into `bytes`.
+// Parses a message. Its Bytes fields point into `bytes`, which must outlive the result.
 template <class Message>
 Message parse_message(Bytes bytes) {
   Message message{};
@@ -159,7 +160,7 @@ string serialize_message(Message&& message, size_t expected_bytes = 128) {
   return std::move(writer.out);
 }
 
-// The fields of a struct, by ascending number: FIELDS((1, name)(2, other))
+// Declares the fields of a struct in ascending order, as in FIELDS((1, name)(2, other)).
 #define FIELDS(numbered)        \
   template <class Visitor>      \
   void fields(Visitor& visit) { \

@@ -1,4 +1,5 @@
-// What the recipients of deliveries are told (services/writing/results.py, wire/tokens.py).
+// Builds the per-recipient results of deliveries, like services/writing/results.py and
+// wire/tokens.py.
 #pragma once
 
 #include "interface.h"
@@ -14,7 +15,7 @@ inline string format_id(char kind, uint64_t number) {
   return text;
 }
 
-// Bit by bit: it is of a few bytes.
+// Computes the CRC bit by bit, which is fast enough for the few bytes of a state token.
 inline uint32_t crc32c(Bytes bytes) {
   uint32_t crc = ~0u;
   for (uint8_t byte : bytes) {

@@ -1,4 +1,4 @@
-// One account while a command changes it (mailstore/accounts/account_change.py).
+// Tracks the changes of one command to an account, like mailstore/accounts/account_change.py.
 #pragma once
 
 #include <map>
@@ -40,11 +40,12 @@ class AccountChange {
   MailboxRecord read_mailbox(uint32_t number) {
     auto mailbox = txn.read_existing<MailboxRecord>(keys::mailbox_record(prefix, number));
     txn.expect(mailbox.mailbox == number);
-    mailbox.mailbox = number;  // a dry run goes on with it
+    mailbox.mailbox = number;  // A dry run has no record yet but needs the number.
     return mailbox;
   }
 
-  // To change in place. It is written even if nothing changes, as in Python: digests cover that.
+  // Returns a mailbox record for editing in place. As in Python, the record is written even if it
+  // is unchanged, because state digests cover every write.
   MailboxRecord& mailbox(uint32_t number) {
     auto [entry, is_new] = mailboxes_.try_emplace(number);
     if (is_new) entry->second = read_mailbox(number);
@@ -75,7 +76,7 @@ class AccountChange {
 
   AccountState close() {
     if (!changes_.empty()) {
-      txn.expect(record.trim_due_ms);  // else a chore is to be queued
+      txn.expect(record.trim_due_ms);  // Otherwise Python must queue a trim task.
       record.modseq = modseq;
       txn.put(keys::change(prefix, modseq), ChangeRecord{FORMAT, std::move(changes_), now_ms});
     }
@@ -92,5 +93,5 @@ class AccountChange {
   std::map<uint32_t, MailboxRecord> mailboxes_;
   std::map<std::pair<uint32_t, Bytes>, uint64_t> keyword_counts_;
   std::set<std::pair<ObjectKind, uint64_t>> changed_;
-  vector<ObjectChange> changes_;  // in the order of the first change
+  vector<ObjectChange> changes_;  // In the order of their first change.
 };

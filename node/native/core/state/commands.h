@@ -1,4 +1,4 @@
-// The commands of command.proto that the core carries out, and their replies.
+// The commands of command.proto that the native core runs, and their replies.
 #pragma once
 
 #include "records.h"

@@ -1,4 +1,5 @@
-// Deliver and Append (delivery.py, messages.py, threads.py and blobs.py of mailstore/messages).
+// The Deliver and Append commands, like delivery.py, messages.py, threads.py and blobs.py in
+// mailstore/messages.
 #pragma once
 
 #include "memberships.h"
@@ -6,7 +7,7 @@
 
 namespace delivery {
 
-// What a record says of a Deliver or an AppendItem, in whichever account.
+// Returns the account-independent fields of the message record for a Deliver or an AppendItem.
 template <class Item>
 MessageRecord make_message_record(const Context& context, const Item& item, size_t ordinal) {
   const NewBody& body = item.body;

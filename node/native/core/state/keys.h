@@ -1,11 +1,12 @@
-// The keys of engine/keys.py that the core uses.
+// The storage keys of engine/keys.py that the native core uses.
 #pragma once
 
 #include <array>
 
 #include "records.h"
 
-// Made on the stack: a delivery makes some twenty. Numbers are big-endian, as wide as their types.
+// A storage key, built on the stack because each delivery needs about twenty. Numbers are encoded
+// big-endian, with the width of their type.
 class Key {
  public:
   template <class... Parts>
@@ -29,7 +30,7 @@ class Key {
     append({digits, sizeof(Number)});
   }
 
-  std::array<char, 520> bytes_;  // the longest account id with the longest keyword
+  std::array<char, 520> bytes_;  // Fits the longest account id with the longest keyword.
   size_t size_ = 0;
 };
 
@@ -40,7 +41,7 @@ Key join(Bytes prefix, uint8_t family, Parts... parts) {
   return Key(prefix, family, parts...);
 }
 
-// The value of an index row.
+// Returns the value of an index row, which is the encoded message number.
 inline Key target(uint64_t message) { return Key("", message); }
 
 inline uint64_t decode_number(Bytes big_endian) {
@@ -98,7 +99,7 @@ inline Key request(uint32_t bucket, Bytes request_id, Bytes account_id) {
   return join(SHARD, 3, bucket, request_id, account_id);
 }
 
-// 0 for a row of the shard.
+// Returns the key family of an account's row, or 0 for a shard-wide row.
 inline char32_t family_of(Bytes key) {
   Cursor from{key};
   return from.starts_with(SHARD) ? 0 : from.peek(3 + from.peek(2));

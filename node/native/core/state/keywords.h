@@ -1,4 +1,4 @@
-// ModifyKeywords (mailstore/messages/keywords.py).
+// The ModifyKeywords command, like mailstore/messages/keywords.py.
 #pragma once
 
 #include "selection.h"
@@ -20,7 +20,8 @@ inline ChangeOutcome modify_keywords(AccountChange& account, const ModifyKeyword
   Selected selected = selection::select(account, action.messages);
   ChangeOutcome outcome{{}, {}, selected.not_found, selected.resume_uid};
   for (MessageRecord& message : selected.messages) {
-    MembershipRecord* membership = memberships::find(message, selected.mailbox);  // by UID only
+    // This is null unless the messages were selected by UID.
+    MembershipRecord* membership = memberships::find(message, selected.mailbox);
     const uint64_t& modseq = membership ? membership->modseq : message.modseq;
     uint32_t uid = membership ? membership->uid : 0;
     if (action.unchanged_since && modseq > *action.unchanged_since) {

@@ -1,5 +1,5 @@
-// Runs the commands of a log entry in order, up to the first unusual one (mailstore/machine.py).
-// A command that would be refused is unusual.
+// Runs the commands of a log entry in order, like mailstore/machine.py. It stops at the first
+// unsupported command, which includes every command that would be rejected.
 #pragma once
 
 #include "delivery.h"
@@ -43,7 +43,8 @@ inline string run_until(const CommandBatch& batch, const NativeRows& input, size
       replies.push_back(run(txn, input.index, parse_message<Command>(batch.commands.at(at))));
     } catch (Unsupported) {
       if (txn.is_dry_run()) break;
-      return run_until(batch, input, at);  // anew, so that nothing is left of this one
+      // Start again without this command, to discard its partial writes.
+      return run_until(batch, input, at);
     }
   }
   NativeApplied& result = txn.result();

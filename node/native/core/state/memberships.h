@@ -1,9 +1,10 @@
-// Messages in mailboxes: UIDs, counters, index rows, flags (mailstore/messages/memberships.py).
+// Maintains the UIDs, counters, index rows and flags of messages in mailboxes, like
+// mailstore/messages/memberships.py.
 #pragma once
 
 #include "account_change.h"
 
-// Of two sorted lists.
+// Returns the items that are not in `excluded`. Both lists must be sorted.
 inline vector<Bytes> without(const vector<Bytes>& items, const vector<Bytes>& excluded) {
   vector<Bytes> remaining;
   std::set_difference(items.begin(), items.end(), excluded.begin(), excluded.end(), back_inserter(remaining));
@@ -12,7 +13,8 @@ inline vector<Bytes> without(const vector<Bytes>& items, const vector<Bytes>& ex
 
 namespace memberships {
 
-// Valid until the message joins or leaves a mailbox.
+// Returns the message's membership in a mailbox, or null. The pointer is valid until the message
+// joins or leaves a mailbox.
 inline MembershipRecord* find(MessageRecord& message, uint32_t mailbox) {
   for (MembershipRecord& membership : message.memberships)
     if (membership.mailbox == mailbox) return &membership;
@@ -28,7 +30,7 @@ inline void touch(AccountChange& account, const MessageRecord& message, Membersh
   account.record_change(MAILBOX, UPDATED, membership.mailbox);
 }
 
-// step: 1 for a message that comes, -1 for one that goes.
+// Updates a mailbox's counters. `delta` is 1 for an added message and -1 for a removed one.
 inline void count(AccountChange& account, const MessageRecord& message, MembershipRecord membership,
                   int delta) {
   MailboxRecord& mailbox = account.mailbox(membership.mailbox);
@@ -45,7 +47,7 @@ inline MembershipRecord join(AccountChange& account, MailboxRecord& mailbox, Mes
   require(mailbox.uid_next < UINT32_MAX && message.memberships.size() < TARGETS_PER_MESSAGE_MAX);
   MembershipRecord membership{mailbox.mailbox, mailbox.uid_next++, deleted, account.now_ms, 0};
   count(account, message, membership, 1);
-  if (!account.txn.is_dry_run()) {  // it would only take time
+  if (!account.txn.is_dry_run()) {  // A dry run discards writes, so building them would waste time.
     Bytes prefix = account.prefix;
     Key target = keys::target(message.message);
     int64_t time_ms = message.internal_time_ms;

@@ -1,4 +1,4 @@
-// MoveMessages (mailstore/messages/moves.py).
+// The MoveMessages command, like mailstore/messages/moves.py.
 #pragma once
 
 #include "selection.h"
@@ -11,7 +11,7 @@ inline MapOutcome move_messages(AccountChange& account, const MoveMessages& acti
   require(!action.source || action.source == source);
   account.txn.expect(source != target.mailbox);
   MapOutcome outcome{{}, selected.not_found, selected.resume_uid};
-  // UIDs in the target rise as those of the source.
+  // The target's UIDs are assigned in the order of the source's UIDs.
   std::map<uint32_t, std::pair<MessageRecord*, MembershipRecord>> by_uid;
   for (MessageRecord& message : selected.messages) {
     if (MembershipRecord* membership = memberships::find(message, source))

@@ -1,4 +1,4 @@
-// The messages of record.proto that the core reads or writes.
+// The stored records of record.proto that the native core reads or writes.
 #pragma once
 
 #include "../protobuf.h"
@@ -57,7 +57,7 @@ struct MembershipRecord {
   FIELDS((1, mailbox)(2, uid)(3, deleted)(4, saved_ms)(5, modseq))
 };
 
-// thread_keys: eight bytes each, the lowest first.
+// `thread_keys` holds the packed thread keys, each as eight little-endian bytes.
 struct MessageRecord {
   uint32_t format;
   uint64_t message;
@@ -88,7 +88,7 @@ struct ThreadKeyRecord {
   FIELDS((1, format)(2, thread)(3, references))
 };
 
-// BlobAccessRecord, KeywordRecord and RequestBucketRecord.
+// The common layout of BlobAccessRecord, KeywordRecord and RequestBucketRecord.
 struct CountRecord {
   uint32_t format;
   uint64_t count;

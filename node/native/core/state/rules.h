@@ -1,4 +1,4 @@
-// The limits of mailstore/rules.py, by the same names. A test holds the two together.
+// The limits of mailstore/rules.py, under the same names. A test checks that the values agree.
 #pragma once
 
 #include "../bytes.h"
@@ -22,13 +22,14 @@ constexpr uint64_t BODY_MAX_BYTES = 1'099'511'627'776;
 constexpr uint32_t INBOX = 1;
 constexpr Bytes SEEN = "$seen";
 
-// A UUIDv7.
+// Falls back to Python unless the request id is a UUIDv7.
 inline void require_request_id(Bytes request_id) {
   Cursor id{request_id};
   require(request_id.size() == 16 && id.peek(6) >> 4 == 7 && id.peek(8) >> 6 == 2);
 }
 
-// As a service proposes them: valid, in lower case, sorted, each once.
+// Falls back to Python unless the keywords are valid, in lower case, sorted and unique, as the RPC
+// handlers propose them.
 inline void require_keywords(const vector<Bytes>& keywords) {
   auto allowed = [](char32_t c) {
     return is_visible(c) && c == lower(c) && !is_in(c, "(){]%*\"\\");

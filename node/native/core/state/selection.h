@@ -1,4 +1,4 @@
-// Finds the messages that a command selects (mailstore/messages/selection.py).
+// Finds the messages that a command selects, like mailstore/messages/selection.py.
 #pragma once
 
 #include "memberships.h"
@@ -6,16 +6,16 @@
 struct Selected {
   vector<MessageRecord> messages;
   Packed<uint64_t> not_found;
-  uint32_t mailbox = 0;     // by UID: whose UIDs
-  uint32_t resume_uid = 0;  // by UID: the first that is behind the limit of a command
+  uint32_t mailbox = 0;     // For a selection by UID, the mailbox of the UIDs.
+  uint32_t resume_uid = 0;  // For a selection by UID, the first UID beyond the limit.
 };
 
 namespace selection {
 
-// UIDs are looked up one by one. Where most of a range is gone, Python's scan is faster.
+// UIDs are looked up one by one, so Python's range scan is faster if most of them are missing.
 constexpr size_t LOOKUPS_MAX = 3 * MESSAGES_PER_COMMAND_MAX;
 
-// Whether it is there.
+// Adds a message to the selection, and returns whether the message exists.
 inline bool add(AccountChange& account, uint64_t number, Selected& selected) {
   Bytes stored = account.txn.get(keys::message_record(account.prefix, number));
   if (stored.empty()) return false;

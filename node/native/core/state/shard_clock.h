@@ -1,4 +1,4 @@
-// The shard's clock, and the remembered answer of each request_id (mailstore/shard_clock.py).
+// The shard's clock and the stored result of each request, like mailstore/shard_clock.py.
 #pragma once
 
 #include "rules.h"
@@ -6,7 +6,8 @@
 
 namespace shard_clock {
 
-// Returns the time in force. Python forgets what falls out of the window.
+// Advances the shard's clock and returns its value. Falls back to Python if stored results must be
+// expired.
 inline int64_t advance(Transaction& txn, int64_t time_ms) {
   auto clock = txn.read_existing<ClockRecord>(keys::shard_clock());
   require(clock.clock_ms >= 0 && std::max(clock.clock_ms, time_ms) <= TIME_MAX_MS);
@@ -26,7 +27,7 @@ inline void check_request_id(Transaction& txn, Bytes request_id, int64_t now_ms)
   txn.expect(-REQUEST_ID_WINDOW_MS <= ahead_ms && ahead_ms <= REQUEST_ID_FUTURE_MS);
 }
 
-// A request that was done before is unusual: Python answers it as then.
+// Stores the result of a request. A retry falls back to Python, which returns the stored reply.
 inline void store_request_result(Transaction& txn, Bytes request_id, Bytes account_id, RequestRecord record) {
   if (request_id.empty()) return;
   uint32_t bucket = uint32_t(get_timestamp_ms(request_id) / REQUEST_BUCKET_MS);

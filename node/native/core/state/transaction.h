@@ -1,8 +1,9 @@
-// The rows that commands read and write (mailstore/transaction.py).
+// The rows that the commands of a log entry read and write, like mailstore/transaction.py.
 //
-// The core reads no store. A row that it was not given is noted as wanted and taken for absent,
-// and the run goes on as a dry run, to find all that it needs at once. Only a run that wanted
-// nothing has a result.
+// The native core does not access storage. If a command needs a row that was not supplied, the key
+// is recorded as wanted and the row is treated as absent. Execution then continues as a dry run, to
+// discover as many needed rows as possible at once. Only a run that had all its rows produces a
+// result.
 #pragma once
 
 #include <memory_resource>
@@ -24,16 +25,17 @@ class Transaction {
 
   bool is_dry_run() const { return is_dry_run_; }
 
-  // As require(), of what depends on rows: a dry run cannot know.
+  // Like require(), but for a condition that depends on stored rows, which a dry run cannot check.
   void expect(bool is_supported) const { require(is_supported || is_dry_run_); }
 
-  // A counter that would leave its range is damaged, and Python stops the replica.
+  // An overflow means that the counter is corrupt. Python then detects it and stops the replica.
   template <class Step>
   void add(uint64_t& counter, Step step) const {
     expect(!__builtin_add_overflow(counter, step, &counter));
   }
 
-  // The core cannot hash. Until it is given, a dry run goes on as if the account were in slot 0.
+  // Returns the key prefix of an account. The native core cannot compute the hash slot, so until
+  // the caller supplies the prefix, a dry run continues with slot 0.
   Bytes get_prefix(Bytes account_id) {
     require(account_id.size() <= ACCOUNT_ID_MAX_BYTES);
     auto [entry, is_new] = prefixes_.try_emplace(account_id);
@@ -45,7 +47,8 @@ class Transaction {
     return entry->second;
   }
 
-  // Empty if there is none: no row that is read has an empty value.
+  // Returns the value of a row, or empty bytes if it is absent. No row that is read has an empty
+  // value.
   Bytes get(Bytes key) {
     auto entry = rows_.find(key);
     if (entry != rows_.end()) return entry->second.value;
@@ -57,7 +60,7 @@ class Transaction {
 
   bool is_wanted(Bytes key) const { return rows_.at(key).wanted; }
 
-  // Of a row that no earlier entry can have written.
+  // Like get(), for a row that no earlier log entry can have written.
   Bytes get_new(Bytes key) {
     return continues_entry_ || rows_.count(key) ? get(key) : Bytes();
   }
@@ -85,7 +88,8 @@ class Transaction {
     if (!is_dry_run_) rows_[copy_to_arena(key)] = {{}, DELETE, false};
   }
 
-  // What is wanted, or else what was written. It points into this transaction.
+  // Returns the wanted keys after a dry run, and otherwise the written rows. The result points into
+  // this transaction.
   NativeApplied& result() {
     if (is_dry_run_) return result_;
     vector<std::pair<Bytes, const Row*>> written;
@@ -109,7 +113,7 @@ class Transaction {
   }
 
  private:
-  enum Effect { NONE, PUT, DELETE };  // numbered as in engine/files/checksum.py
+  enum Effect { NONE, PUT, DELETE };  // The values match engine/files/checksum.py.
   struct Row {
     Bytes value;
     Effect effect;
@@ -133,7 +137,7 @@ class Transaction {
     result_.digest_input += part;
   }
 
-  // What keys, values and parsed records point into.
+  // The arena that keys, values and parsed records point into.
   std::pmr::monotonic_buffer_resource memory_{16 * 1024};
   size_t arena_bytes_ = 0;
   Writer writer_;
