@@ -54,7 +54,8 @@ Output mailraft_check(const char* request, size_t size, size_t first) {
 }
 
 Output mailraft_commands(const char* request, size_t size, const char* run, size_t run_size) {
-  return run_guarded([=] { return deliveries::commands(INPUT(request, size), INPUT(run, run_size)); });
+  return run_guarded(
+      [=] { return deliveries::commands(INPUT(request, size), INPUT(run, run_size)); });
 }
 
 Output mailraft_derive(const char* raw, size_t size) {

@@ -29,8 +29,10 @@ inline void check_recipients(const vector<Recipient>& recipients) {
 
 inline Zstd validate_content(const Content& content) {
   require(bool(content.raw) != bool(content.zstd));
-  Zstd content_fields = content.raw ? Zstd{*content.raw, content.raw->size(), {}, 0} : *content.zstd;
-  require(content.raw || (content_fields.sha256.size() == 32 && content_fields.dictionary <= MAIL_DICTIONARY));
+  Zstd content_fields =
+      content.raw ? Zstd{*content.raw, content.raw->size(), {}, 0} : *content.zstd;
+  require(content.raw ||
+      (content_fields.sha256.size() == 32 && content_fields.dictionary <= MAIL_DICTIONARY));
   require(content_fields.size_bytes && content_fields.size_bytes <= INLINE_MAX_BYTES);
   return content_fields;
 }
@@ -89,7 +91,8 @@ inline string commands(Bytes request, Bytes contents) {
     vector<Command> shard_commands;
     std::map<uint32_t, size_t> by_shard;
     for (const Recipient& to : delivery.recipients) {
-      auto [entry, is_new] = by_shard.try_emplace(run.shards.at(recipient++), shard_commands.size());
+      auto [entry, is_new] =
+          by_shard.try_emplace(run.shards.at(recipient++), shard_commands.size());
       if (is_new) shard_commands.push_back(base_command);
       Command& command = shard_commands[entry->second];
       command.deliver->recipients.push_back({to.account_id, {}, {}, command.fingerprint});

@@ -46,8 +46,10 @@ inline RecipientResult to_recipient_result(const RecipientReply& recipient_reply
                       each.saved_ms, each.modseq});
   std::stable_sort(memberships.begin(), memberships.end(),
                    [](auto& a, auto& b) { return a.mailbox_id < b.mailbox_id; });
-  return {format_id('M', stored.message), std::move(memberships), format_state_token(recipient_reply.state),
-          format_id('B', stored.body.index) + format_id('-', stored.body.ordinal), format_id('T', stored.thread)};
+  return {format_id('M', stored.message), std::move(memberships),
+      format_state_token(recipient_reply.state),
+          format_id('B', stored.body.index) + format_id('-', stored.body.ordinal),
+              format_id('T', stored.thread)};
 }
 
 inline string build(Bytes reply) {

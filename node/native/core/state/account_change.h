@@ -63,7 +63,8 @@ class AccountChange {
     for (Bytes keyword : keywords) {
       auto [entry, is_new] = keyword_counts_.try_emplace({mailbox, keyword});
       if (is_new)
-        entry->second = parse_message<CountRecord>(txn.get(keys::keyword(prefix, mailbox, keyword))).count;
+        entry->second =
+            parse_message<CountRecord>(txn.get(keys::keyword(prefix, mailbox, keyword))).count;
       txn.add(entry->second, step);
     }
   }

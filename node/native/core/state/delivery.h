@@ -97,7 +97,8 @@ inline StoredMessage store(AccountChange& account, MessageRecord message,
   for (MailboxRecord* mailbox : mailboxes) {
     MembershipRecord membership = memberships::join(account, *mailbox, message, deleted);
     stored_memberships.push_back(
-        {membership.mailbox, mailbox->uid_validity, membership.uid, deleted, membership.saved_ms, membership.modseq});
+        {membership.mailbox, mailbox->uid_validity, membership.uid, deleted, membership.saved_ms,
+            membership.modseq});
   }
   account.txn.put(keys::message_record(account.prefix, message.message), message);
   account.txn.put_bytes(keys::thread_member(account.prefix, message.thread, message.message), "");
@@ -115,7 +116,8 @@ inline DeliverReply deliver(const Context& context, const Deliver& action) {
   for (const DeliverRecipient& to : action.recipients) {
     AccountChange account(context, context.txn.get_prefix(to.account_id));
     RecipientReply& recipient_reply = reply.recipients.emplace_back();
-    recipient_reply.message = store(account, content, resolve(account, to.targets), to.keywords, false);
+    recipient_reply.message =
+        store(account, content, resolve(account, to.targets), to.keywords, false);
     recipient_reply.state = account.close();
     Bytes fingerprint = to.fingerprint.empty() ? command.fingerprint : to.fingerprint;
     shard_clock::store_request_result(context.txn, command.request_id, to.account_id,

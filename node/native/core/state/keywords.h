@@ -13,7 +13,8 @@ inline vector<Bytes> keywords_after(const ModifyKeywords& action, const MessageR
 }
 
 inline ChangeOutcome modify_keywords(AccountChange& account, const ModifyKeywords& action) {
-  for (auto* keywords : {&action.add, &action.remove, &action.keywords}) require_keywords(*keywords);
+  for (auto* keywords : {&action.add, &action.remove, &action.keywords})
+    require_keywords(*keywords);
   require(without(action.add, action.remove) == action.add);
   require(!action.replace || (action.add.empty() && action.remove.empty()));
   require(!action.deleted || action.messages.uids);
@@ -34,7 +35,8 @@ inline ChangeOutcome modify_keywords(AccountChange& account, const ModifyKeyword
     if (keywords_differ) memberships::set_keywords(account, message, after);
     if (deleted_differs) memberships::set_deleted(account, message, *membership, *action.deleted);
     if (keywords_differ || deleted_differs) account.record_message_updated(message);
-    outcome.changed.push_back({message.message, modseq, uid, after, membership && membership->deleted});
+    outcome.changed.push_back({message.message, modseq, uid, after, membership &&
+        membership->deleted});
   }
   return outcome;
 }

@@ -7,7 +7,8 @@
 // Returns the items that are not in `excluded`. Both lists must be sorted.
 inline vector<Bytes> without(const vector<Bytes>& items, const vector<Bytes>& excluded) {
   vector<Bytes> remaining;
-  std::set_difference(items.begin(), items.end(), excluded.begin(), excluded.end(), back_inserter(remaining));
+  std::set_difference(items.begin(), items.end(), excluded.begin(), excluded.end(),
+      back_inserter(remaining));
   return remaining;
 }
 
@@ -21,9 +22,12 @@ inline MembershipRecord* find(MessageRecord& message, uint32_t mailbox) {
   return nullptr;
 }
 
-inline void touch(AccountChange& account, const MessageRecord& message, MembershipRecord& membership) {
+inline void touch(AccountChange& account, const MessageRecord& message,
+    MembershipRecord& membership) {
   if (membership.modseq == account.modseq) return;
-  auto key = [&] { return keys::touched(account.prefix, membership.mailbox, membership.modseq, membership.uid); };
+  auto key = [&] {
+    return keys::touched(account.prefix, membership.mailbox, membership.modseq, membership.uid);
+  };
   if (membership.modseq) account.txn.remove(key());
   membership.modseq = account.mailbox(membership.mailbox).highest_modseq = account.modseq;
   account.txn.put_bytes(key(), keys::target(message.message));
@@ -52,7 +56,8 @@ inline MembershipRecord join(AccountChange& account, MailboxRecord& mailbox, Mes
     Key target = keys::target(message.message);
     int64_t time_ms = message.internal_time_ms;
     account.txn.put_bytes(keys::uid(prefix, membership.mailbox, membership.uid), target);
-    account.txn.put_bytes(keys::received(prefix, membership.mailbox, time_ms, membership.uid), target);
+    account.txn.put_bytes(keys::received(prefix, membership.mailbox, time_ms, membership.uid),
+        target);
     touch(account, message, membership);
   }
   return message.memberships.emplace_back(membership);
@@ -64,12 +69,17 @@ inline void leave(AccountChange& account, MessageRecord& message, MembershipReco
   account.record_change(MAILBOX, UPDATED, membership.mailbox);
   Transaction& txn = account.txn;
   txn.remove(keys::touched(account.prefix, membership.mailbox, membership.modseq, membership.uid));
-  txn.put_bytes(keys::vanished(account.prefix, membership.mailbox, account.modseq, membership.uid), "");
+  txn.put_bytes(keys::vanished(account.prefix, membership.mailbox, account.modseq, membership.uid),
+      "");
   txn.remove(keys::uid(account.prefix, membership.mailbox, membership.uid));
-  txn.remove(keys::received(account.prefix, membership.mailbox, message.internal_time_ms, membership.uid));
+  txn.remove(keys::received(account.prefix, membership.mailbox, message.internal_time_ms,
+      membership.uid));
   auto& all_memberships = message.memberships;
-  auto is_same_mailbox = [&](const MembershipRecord& each) { return each.mailbox == membership.mailbox; };
-  all_memberships.erase(std::remove_if(all_memberships.begin(), all_memberships.end(), is_same_mailbox), all_memberships.end());
+  auto is_same_mailbox = [&](const MembershipRecord& each) {
+    return each.mailbox == membership.mailbox;
+  };
+  all_memberships.erase(std::remove_if(all_memberships.begin(), all_memberships.end(),
+      is_same_mailbox), all_memberships.end());
 }
 
 inline void set_keywords(AccountChange& account, MessageRecord& message, vector<Bytes> after) {
@@ -85,7 +95,8 @@ inline void set_keywords(AccountChange& account, MessageRecord& message, vector<
 
 inline void set_deleted(AccountChange& account, const MessageRecord& message,
                         MembershipRecord& membership, bool deleted) {
-  account.txn.add(account.mailbox(membership.mailbox).deleted_messages, deleted - membership.deleted);
+  account.txn.add(account.mailbox(membership.mailbox).deleted_messages,
+      deleted - membership.deleted);
   membership.deleted = deleted;
   touch(account, message, membership);
 }

@@ -23,7 +23,8 @@ inline MapOutcome move_messages(AccountChange& account, const MoveMessages& acti
     auto [message, membership] = entry;
     memberships::leave(account, *message, membership);
     MembershipRecord* existing = memberships::find(*message, target.mailbox);
-    uint32_t uid = existing ? existing->uid : memberships::join(account, target, *message, false).uid;
+    uint32_t uid =
+        existing ? existing->uid : memberships::join(account, target, *message, false).uid;
     account.record_message_updated(*message);
     outcome.mapped.push_back(
         {message->message, source_uid, target.mailbox, target.uid_validity, uid});

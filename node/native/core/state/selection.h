@@ -52,7 +52,8 @@ inline Selected by_uid(AccountChange& account, const UidSelection& request) {
         return selected;
       }
       bool exists = add(account, keys::decode_number(target), selected);
-      auto membership = exists ? memberships::find(selected.messages.back(), request.mailbox) : nullptr;
+      auto membership =
+          exists ? memberships::find(selected.messages.back(), request.mailbox) : nullptr;
       txn.expect(membership && membership->uid == uid);
     }
   }
@@ -63,7 +64,8 @@ inline Selected select(AccountChange& account, const Selection& request) {
   require(!account.record.doomed_mailboxes);
   require(request.messages.size() <= (request.uids ? 0 : MESSAGES_PER_COMMAND_MAX));
   if (request.uids) return by_uid(account, *request.uids);
-  require(std::set(request.messages.begin(), request.messages.end()).size() == request.messages.size());
+  require(std::set(request.messages.begin(),
+      request.messages.end()).size() == request.messages.size());
   Selected selected;
   for (uint64_t number : request.messages)
     if (!add(account, number, selected)) selected.not_found.push_back(number);

@@ -18,7 +18,9 @@ inline int64_t advance(Transaction& txn, int64_t time_ms) {
   return time_ms;
 }
 
-inline int64_t get_timestamp_ms(Bytes request_id) { return keys::decode_number(request_id.substr(0, 6)); }
+inline int64_t get_timestamp_ms(Bytes request_id) {
+  return keys::decode_number(request_id.substr(0, 6));
+}
 
 inline void check_request_id(Transaction& txn, Bytes request_id, int64_t now_ms) {
   if (request_id.empty()) return;
@@ -28,7 +30,8 @@ inline void check_request_id(Transaction& txn, Bytes request_id, int64_t now_ms)
 }
 
 // Stores the result of a request. A retry falls back to Python, which returns the stored reply.
-inline void store_request_result(Transaction& txn, Bytes request_id, Bytes account_id, RequestRecord record) {
+inline void store_request_result(Transaction& txn, Bytes request_id, Bytes account_id,
+    RequestRecord record) {
   if (request_id.empty()) return;
   uint32_t bucket = uint32_t(get_timestamp_ms(request_id) / REQUEST_BUCKET_MS);
   Key key = keys::request(bucket, request_id, account_id);

@@ -391,6 +391,41 @@ async def test_a_state_guards_every_change() -> None:
             assert isinstance(error, errors.StateMismatchError), request
 
 
+async def test_an_accepted_change_reports_only_how_it_was_served() -> None:
+    """A write at level ACCEPTED may still be lost, so its response has no field but `served`."""
+    async with opened() as alice:
+        alice.node.map.policy.allow_accepted = True
+        stubs, unknown = alice.calls, ids("junk")
+        messages, mailboxes, accounts = stubs.messages, stubs.mailboxes, stubs.accounts
+        account = account_pb2.UpdateAccountRequest(update_mask={"paths": ["quota"]})
+        rename = mailbox_pb2.UpdateMailboxRequest(
+            mailbox={"id": OTHER, "name": "New"}, update_mask={"paths": ["name"]}
+        )
+        cases: list[tuple[Any, Any]] = [
+            (messages.ModifyKeywords, Modify(messages=unknown, add=["x"])),
+            (messages.UpdateMemberships, Memberships(messages=unknown, add=[TO_OTHER])),
+            (
+                messages.MoveMessages,
+                Move(messages=unknown, source_mailbox_id=INBOX, target=TO_OTHER),
+            ),
+            (messages.CopyMessages, Copy(messages=unknown, target=TO_OTHER)),
+            (messages.ExpungeMessages, Expunge(messages=unknown)),
+            (messages.UndeleteMessages, Undelete(ids=unknown.ids)),
+            (mailboxes.CreateMailbox, mailbox_pb2.CreateMailboxRequest(mailbox={"name": "A"})),
+            (mailboxes.UpdateMailbox, rename),
+            (mailboxes.DeleteMailbox, mailbox_pb2.DeleteMailboxRequest(mailbox_id=OTHER)),
+            (accounts.UpdateAccount, account),
+            (accounts.DeleteAccount, account_pb2.DeleteAccountRequest(force=True)),
+            (accounts.CreateAccount, account_pb2.CreateAccountRequest()),
+        ]
+        for method, request in cases:
+            request.account_id, request.request_id = ALICE, request_id()
+            request.write_options.ack = common_pb2.ACK_LEVEL_ACCEPTED
+            response = await method(request)
+            assert [field.name for field, _ in response.ListFields()] == ["served"], request
+            assert not response.served.committed
+
+
 MALFORMED: list[tuple[Any, str]] = [
     (Modify(add=["x"]), "messages"),
     (Modify(messages=ids(), add=["x"]), "messages.ids"),
