@@ -207,7 +207,7 @@ def delivery(
             bytes_are_there = True
             continue
         one = Recipient(each) if isinstance(each, str) else each
-        recipient = made.recipients.add(account_id=one.account_id)
+        recipient = made.recipients.add(account_id=one.account_id, incarnation=one.incarnation)
         if one.blob_id:
             recipient.blob_id = one.blob_id
         else:

@@ -24,6 +24,8 @@ class Recipient:
     mailboxes: Sequence[str | MailboxRole] = ()
     keywords: Sequence[str] = ()
     blob_id: str = ""
+    # If set, delivery fails with AccountNotFoundError unless the account has this incarnation.
+    incarnation: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,12 +12,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Self
 
 from mailraft.client import AsyncClient, Consistency
-from mailraft.gateway.common.address_syntax import RECIPIENT_DELIMITER, Address, ascii_domain, fold
+from mailraft.gateway.common.address_syntax import (
+    Address,
+    ascii_domain,
+    folded_user,
+)
 from mailraft.gateway.common.directory import (
-    FORWARD_ATTRIBUTE,
     Directory,
     Entry,
     forwarding_targets,
+    with_forwarding,
 )
 from mailraft.gateway.common.name_index import NameIndex
 from mailraft.wire import errors, limits
@@ -59,10 +63,7 @@ class AliasChange(NamedTuple):
 
     async def _apply_to_forwarding(self, client: AsyncClient) -> None:
         account = await client.get_account(self.holder.name, consistency=Consistency.LINEARIZABLE)
-        attributes = dict(account.attributes)
-        attributes.pop(FORWARD_ATTRIBUTE, None)
-        if targets := self._replace_in(forwarding_targets(account)):
-            attributes[FORWARD_ATTRIBUTE] = "\n".join(targets)
+        attributes = with_forwarding(account, self._replace_in(forwarding_targets(account)))
         await client.update_account(account.account_id, attributes=attributes, etag=account.etag)
 
     def _replace_in(self, targets: Iterable[str]) -> list[str]:
@@ -85,18 +86,17 @@ class AliasReferences:
         self._by_user: defaultdict[str, list[Reference]] = defaultdict(list)
         for entry in entries:
             for target in entry.targets:
-                self._by_user[_user_of(target)].append(Reference(entry, target))
+                self._by_user[folded_user(target)].append(Reference(entry, target))
 
     @classmethod
     async def load(cls, client: AsyncClient, domains: Iterable[str] = ()) -> Self:
         """Read all aliases and accounts. Raises MailraftError."""
         page_size = limits.PAGE_SIZE_MAX
         entries = [
-            Entry(alias.name, is_account=False, targets=tuple(alias.targets))
-            async for alias in client.list_aliases(page_size=page_size)
+            Entry.from_alias(alias) async for alias in client.list_aliases(page_size=page_size)
         ]
         entries += [
-            Entry(account.account_id, is_account=True, targets=forwarding_targets(account))
+            Entry.from_account(account)
             async for account in client.list_accounts(
                 page_size=page_size, consistency=Consistency.LINEARIZABLE
             )
@@ -106,15 +106,24 @@ class AliasReferences:
     async def find(self, name: str) -> list[Reference]:
         """Return the targets that deliver to the account or alias of this name."""
         found = []
-        for reference in self._by_user.get(_user_of(name), ()):
-            entry = await self._resolve(reference)
-            if entry is not None and entry.name == name and reference.holder.name != name:
+        for reference in self._by_user.get(folded_user(name), ()):
+            holder, target, _ = reference
+            entry = await self._directory.find_target(holder, target, _domain(holder))
+            if entry is None or entry.name != name or holder.name == name:
+                continue
+            if not await self._directory.is_stale(holder, target, _domain(holder)):
                 found.append(reference._replace(extension=entry.extension))
         return found
 
     async def find_for_new_account(self, account_id: str) -> list[Reference]:
         """Return the targets that deliver to an account once it exists."""
-        self._directory.assume(Entry(account_id, is_account=True))
+        existing = (
+            await self._directory.find_name(account_id)
+            if folded_user(account_id) in self._by_user
+            else None
+        )
+        if existing is None or existing.name != account_id:
+            self._directory.assume(Entry(account_id, is_account=True))
         return await self.find(account_id)
 
     async def find_ambiguous(self, account_id: str) -> list[Reference]:
@@ -125,7 +134,7 @@ class AliasReferences:
             return []
         return [
             reference
-            for reference in self._by_user.get(_user_of(account_id), ())
+            for reference in self._by_user.get(folded_user(account_id), ())
             if not self._directory.is_local(Address.parse(reference.target).domain)
         ]
 
@@ -137,7 +146,7 @@ class AliasReferences:
         for holder, target, extension in await self.find(old):
             tagged = Address.parse(new).with_extension(extension).unquoted()
             changes[holder][target] = tagged if extension else new
-        return [AliasChange(*each) for each in changes.items()]
+        return await self._to_changes(changes)
 
     async def plan_deletion(self, account_id: str) -> list[AliasChange]:
         """Return the changes that remove an account from all aliases, and each alias that becomes
@@ -150,20 +159,19 @@ class AliasReferences:
                 changes[holder][target] = ""
                 if not holder.is_account and len(changes[holder]) == len(holder.targets):
                     removed.append(holder.name)
-        return [AliasChange(*each) for each in changes.items() if each[0].name != account_id]
+        return [each for each in await self._to_changes(changes) if each.holder.name != account_id]
 
-    async def _resolve(self, reference: Reference) -> Entry | None:
-        """Resolve an alias target in the same way as a gateway."""
-        address = Address.parse(reference.target)
-        entry = await self._directory.find(address)
-        if entry is None and not address.domain:
-            address = address._replace(domain=Address.parse(reference.holder.name).domain)
-            entry = await self._directory.find(address)
-        if entry is not None and entry.name == reference.holder.name:
-            # An alias that contains its own address keeps a copy in the account of that address.
-            return await self._directory.find(address, accounts_only=True)
-        return entry
+    async def _to_changes(self, changes: Mapping[Entry, dict[str, str]]) -> list[AliasChange]:
+        """Return the alias changes, extended to remove the targets meant for deleted accounts.
+
+        Rewriting an alias renews its timestamp, which would make such targets valid again.
+        """
+        for holder, replacements in changes.items():
+            for target in holder.targets:
+                if await self._directory.is_stale(holder, target, _domain(holder)):
+                    replacements[target] = ""
+        return [AliasChange(*each) for each in changes.items()]
 
 
-def _user_of(name: str) -> str:
-    return Address.parse(fold(name)).local_part.partition(RECIPIENT_DELIMITER)[0]
+def _domain(holder: Entry) -> str:
+    return Address.parse(holder.name).domain

@@ -14,7 +14,7 @@ from mailraft.gateway.common.address_syntax import (
     is_valid_domain,
 )
 from mailraft.gateway.common.addresses import Addresses, AliasLoopError
-from mailraft.gateway.common.directory import FORWARD_ATTRIBUTE, Entry, forwarding_targets
+from mailraft.gateway.common.directory import Entry, forwarding_targets, with_forwarding
 from mailraft.gateway.postfix.maps import REPLY_MAX_BYTES
 from mailraft.wire import errors, limits
 
@@ -44,7 +44,7 @@ async def set_alias(
             raise errors.AccountExistsError(
                 f"{existing.name} is an account; to forward its mail, include it in the targets"
             )
-        entry = existing._replace(targets=others)
+        entry = existing._replace(targets=others, targets_set_ms=0)
     if not force:
         await _check_targets(addresses, entry)
     if entry.is_account:
@@ -145,7 +145,5 @@ async def _set_forwarding(client: AsyncClient, account_id: str, targets: Sequenc
             "forward to an alias that contains them",
         )
     account = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
-    attributes = {**account.attributes, FORWARD_ATTRIBUTE: value}
-    if not targets:
-        del attributes[FORWARD_ATTRIBUTE]
+    attributes = with_forwarding(account, targets)
     await client.update_account(account_id, attributes=attributes, etag=account.etag)

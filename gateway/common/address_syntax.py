@@ -100,3 +100,8 @@ def sasl_username(account_id: str) -> str:
     these characters are percent-encoded.
     """
     return _LIST_SEPARATOR.sub(lambda match: quote(match[0], safe=""), account_id)
+
+
+def folded_user(name: str) -> str:
+    """Return the local part of an address or account name, folded and without its extension."""
+    return Address.parse(fold(name)).local_part.partition(RECIPIENT_DELIMITER)[0]

@@ -8,7 +8,7 @@ returns only the address itself and the external targets, and LMTP delivers to a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from mailraft.client import AsyncClient
@@ -21,6 +21,8 @@ from mailraft.wire import errors, limits
 DEPTH_MAX: Final = 10
 # This counts the targets of all nested aliases.
 TARGETS_MAX: Final = 2 * limits.ALIAS_TARGETS_MAX
+# For Postfix, the members of a longer alias are not looked up one by one to find stale targets.
+DIRECT_CHECK_TARGETS_MAX: Final = 20
 
 
 class Place(NamedTuple):
@@ -56,20 +58,25 @@ class Addresses:
         self._index = NameIndex(mail)
 
     async def places(self, address: str) -> Sequence[Place]:
-        """Return where LMTP delivers, without duplicates. The result is empty for an unknown user.
+        """Return the LMTP destinations of an address, as `resolve` does, without incarnations."""
+        return tuple(await self.resolve(address))
 
-        Raises LeadsElsewhereError.
+    async def resolve(self, address: str) -> Mapping[Place, str]:
+        """Return the LMTP destinations of an address, each with the incarnation of its account.
+
+        The result is empty for an unknown user. Raises ExternalTargetError for an alias
+        that the MTA has to expand.
         """
         expansion, parsed = self._expansion(catch_all=True), Address.parse(address)
         entry = await expansion.find(parsed)
         if entry is None or await expansion.is_dangling(parsed, entry):
             self._index.check_available()
-            return ()
+            return {}
         await expansion.expand(parsed, entry)
         if expansion.external and not await expansion.is_retained(parsed, entry):
             target = next(iter(expansion.external)).unquoted()
             raise LeadsElsewhereError(f"{address} has the external target {target!r}")
-        return tuple(expansion.places)
+        return expansion.places
 
     async def login_account(self, name: str) -> str:
         """Return the id of the one account that a login name identifies, or "" if there is none."""
@@ -87,7 +94,7 @@ class Addresses:
 
     async def is_known(self, address: str) -> bool:
         """Return whether mail for the address should be accepted."""
-        expansion, parsed = self._expansion(catch_all=True), Address.parse(address)
+        expansion, parsed = self._expansion(catch_all=True, shallow=True), Address.parse(address)
         entry = await expansion.find(parsed)
         known = entry is not None and not await expansion.is_dangling(parsed, entry)
         if not known:
@@ -99,7 +106,7 @@ class Addresses:
 
         Raises AliasLoopError, and ValueError if a target is not a valid address.
         """
-        expansion, parsed = self._expansion(catch_all=True), Address.parse(address)
+        expansion, parsed = self._expansion(catch_all=True, shallow=True), Address.parse(address)
         entry = await expansion.find(parsed)
         if entry is None or not entry.targets or await expansion.is_dangling(parsed, entry):
             return []
@@ -151,8 +158,8 @@ class Addresses:
     def _directory(self) -> Directory:
         return Directory(self._mail, self._index, self._domains)
 
-    def _expansion(self, *, catch_all: bool) -> _Expansion:
-        return _Expansion(self._directory(), self._domains, catch_all=catch_all)
+    def _expansion(self, *, catch_all: bool, shallow: bool = False) -> _Expansion:
+        return _Expansion(self._directory(), self._domains, catch_all=catch_all, shallow=shallow)
 
 
 def _user_of(address: Address) -> str:
@@ -162,22 +169,53 @@ def _user_of(address: Address) -> str:
 class _Expansion:
     """Follows the aliases of one address, and collects the local and the external recipients."""
 
-    def __init__(self, directory: Directory, domains: Sequence[str], *, catch_all: bool) -> None:
+    def __init__(
+        self,
+        directory: Directory,
+        domains: Sequence[str],
+        *,
+        catch_all: bool,
+        shallow: bool = False,
+    ) -> None:
         self.directory, self._domains, self._catch_all = directory, domains, catch_all
-        self.places: dict[Place, None] = {}
+        self.places: dict[Place, str] = {}
         self.external: dict[Address, None] = {}
         self.own_account = ""
+        self._shallow = shallow
+        self._current_targets: dict[tuple[str, str], tuple[str, ...]] = {}
         self._expanded: set[Entry] = set()
         self._targets: dict[tuple[Address, str], Sequence[_Target]] = {}
         self._target_count = 0
         self._pacer = Pacer()
 
     async def find(self, address: Address) -> Entry | None:
-        await self._pacer.checkpoint()
-        entry = await self.directory.find(address)
-        if entry is None and self._catch_all and address.local_part:
-            return await self.directory.find_catch_all(address.domain)
-        return entry
+        """Return the account or alias that matches the address, without its stale targets."""
+        while True:
+            await self._pacer.checkpoint()
+            entry = await self.directory.find(address)
+            if entry is None and self._catch_all and address.local_part:
+                entry = await self.directory.find_catch_all(address.domain)
+            if entry is None or not entry.targets:
+                return entry
+            key = entry.name, address.domain
+            if key not in self._current_targets:
+                self._current_targets[key] = await self._drop_stale_targets(entry, address.domain)
+            if entry.is_account or self._current_targets[key]:
+                return entry._replace(targets=self._current_targets[key])
+            # An alias that has only stale targets counts as deleted.
+            self.directory.hide(entry.name)
+
+    async def _drop_stale_targets(self, entry: Entry, domain: str) -> tuple[str, ...]:
+        candidates: Sequence[str] = entry.targets
+        if self._shallow and len(candidates) > DIRECT_CHECK_TARGETS_MAX:
+            candidates = await self.directory.with_reused_names(candidates)
+        domain = self._with_domain(Address("", ""), domain).domain
+        stale = set()
+        for target in candidates:
+            await self._pacer.checkpoint()
+            if await self.directory.is_stale(entry, target, domain):
+                stale.add(target)
+        return tuple(target for target in entry.targets if target not in stale)
 
     async def targets(self, address: Address, entry: Entry) -> Sequence[_Target]:
         """Resolve the direct targets of the entry that matched the address."""
@@ -204,7 +242,7 @@ class _Expansion:
     async def expand(self, address: Address, entry: Entry, path: tuple[str, ...] = ()) -> None:
         """Add all recipients of the entry. The path holds the aliases that led to it."""
         if entry.is_account:
-            self.places[Place(entry.name, entry.extension)] = None
+            self.places[Place(entry.name, entry.extension)] = entry.incarnation
         if not entry.targets:
             return
         targets = await self.targets(address, entry)

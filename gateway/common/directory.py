@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.common.address_syntax import (
@@ -14,28 +15,66 @@ from mailraft.gateway.common.address_syntax import (
     has_control_characters,
 )
 from mailraft.gateway.common.name_index import NameIndex
-from mailraft.v1 import account_pb2
+from mailraft.v1 import account_pb2, login_pb2
 from mailraft.wire import errors, limits
 
 # An alias cannot have the name of an account. Such an account lists the addresses that receive a
 # copy of its mail in this attribute, one per line.
 FORWARD_ATTRIBUTE: Final = "mailraft.forward"
+# This attribute holds the time at which the forwarding addresses were set, in milliseconds.
+FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
 # For this long, an existing name can hide a new and more specific one that is not in folded form.
 INDEX_MAX_AGE_S: Final = 5.0
 
 
 class Entry(NamedTuple):
-    """An account or an alias, with the address extension that its name did not match."""
+    """An account or an alias, with the address extension that its name did not match.
+
+    `targets_set_ms` is the time at which the targets were stored, or 0 if it is unknown.
+    `incarnation` and `predecessor_deleted_ms` are the values of an account in the API.
+    """
 
     name: str
     is_account: bool
     targets: tuple[str, ...] = ()
     extension: str = ""
+    targets_set_ms: int = 0
+    incarnation: str = ""
+    predecessor_deleted_ms: int = 0
+
+    @classmethod
+    def from_account(cls, account: account_pb2.Account) -> Self:
+        """Return the entry for an account, whose targets are its forwarding addresses."""
+        set_ms = account.attributes.get(FORWARD_TIME_ATTRIBUTE, "")
+        return cls(
+            account.account_id,
+            is_account=True,
+            targets=forwarding_targets(account),
+            targets_set_ms=int(set_ms) if set_ms.isdecimal() else 0,
+            incarnation=account.incarnation,
+            predecessor_deleted_ms=account.predecessor_deleted_time_ms,
+        )
+
+    @classmethod
+    def from_alias(cls, alias: login_pb2.Alias) -> Self:
+        """Return the entry for an alias."""
+        targets, set_ms = tuple(alias.targets), alias.created_time_ms
+        return cls(alias.name, is_account=False, targets=targets, targets_set_ms=set_ms)
 
 
 def forwarding_targets(account: account_pb2.Account) -> tuple[str, ...]:
     """Return the addresses that receive a copy of the account's mail."""
     return tuple(filter(None, account.attributes.get(FORWARD_ATTRIBUTE, "").split("\n")))
+
+
+def with_forwarding(account: account_pb2.Account, targets: Sequence[str]) -> dict[str, str]:
+    """Return the attributes of an account with its forwarding addresses replaced by `targets`."""
+    attributes = dict(account.attributes)
+    attributes[FORWARD_ATTRIBUTE] = "\n".join(targets)
+    attributes[FORWARD_TIME_ATTRIBUTE] = str(time.time_ns() // 1_000_000)
+    if not targets:
+        del attributes[FORWARD_ATTRIBUTE], attributes[FORWARD_TIME_ATTRIBUTE]
+    return attributes
 
 
 class Directory:
@@ -55,6 +94,10 @@ class Directory:
     def assume(self, entry: Entry) -> None:
         """Answer as if the entry were stored, so that it can be checked before it is written."""
         self._assumed[fold(entry.name)] = self._entries[entry.name] = entry
+
+    def hide(self, name: str) -> None:
+        """Answer later lookups as if no account or alias had exactly this name."""
+        self._entries[name] = None
 
     def is_local(self, domain: str) -> bool:
         """Return whether `user@domain` maps to the name `user`."""
@@ -77,6 +120,39 @@ class Directory:
     async def find_catch_all(self, domain: str) -> Entry | None:
         """Return the alias `@domain`."""
         return await self.find_name(f"@{domain}") if domain else None
+
+    async def find_target(self, holder: Entry, target: str, domain: str) -> Entry | None:
+        """Return the entry that a target of the alias `holder` names, ignoring any catch-all.
+
+        A target without a domain is also looked up in `domain`.
+        """
+        address = Address.parse(target)
+        entry = await self.find(address)
+        if entry is None and not address.domain:
+            address = address._replace(domain=domain)
+            entry = await self.find(address)
+        if entry is not None and entry.name == holder.name:
+            # An alias that contains its own address keeps a copy in the account of that address.
+            return await self.find(address, accounts_only=True)
+        return entry
+
+    async def is_stale(self, holder: Entry, target: str, domain: str) -> bool:
+        """Return whether an alias target was meant for a deleted account whose name is reused.
+
+        Aliases and accounts are in different shards, so DeleteAccount cannot remove the target.
+        """
+        if not holder.targets_set_ms:
+            return False
+        try:
+            entry = await self.find_target(holder, target, domain)
+        except errors.AccountNotAllowedError:  # This client cannot deliver to that account anyway.
+            return False
+        return entry is not None and holder.targets_set_ms <= entry.predecessor_deleted_ms
+
+    async def with_reused_names(self, targets: Sequence[str]) -> list[str]:
+        """Return the targets that may name a recreated account, without looking up each of them."""
+        await self._index.refresh()
+        return [each for each in targets if self._index.is_reused(each)]
 
     def _search_keys(self, address: Address) -> Iterator[tuple[str, str]]:
         if not address.local_part:
@@ -132,5 +208,5 @@ class Directory:
                 alias = await self._mail.get_alias(name)
             except errors.AliasNotFoundError:
                 return None
-            return Entry(name, is_account=False, targets=tuple(alias.targets))
-        return Entry(name, is_account=True, targets=forwarding_targets(account))
+            return Entry.from_alias(alias)
+        return Entry.from_account(account)

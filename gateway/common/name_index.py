@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
 from mailraft.client import AsyncClient, Consistency
-from mailraft.gateway.common.address_syntax import fold
+from mailraft.gateway.common.address_syntax import fold, folded_user
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.wire import errors, limits
 
@@ -36,6 +36,7 @@ class NameIndex:
     def __init__(self, mail: AsyncClient, now: Callable[[], float] = time.monotonic) -> None:
         self._mail, self._now = mail, now
         self._spellings: dict[str, list[tuple[int, str]]] = {}
+        self._reused_users: set[str] = set()
         self._as_of_s = -math.inf
         self._scan: asyncio.Task[None] | None = None
         self._scan_started_s = now()
@@ -55,6 +56,10 @@ class NameIndex:
     def spellings(self, folded: str) -> Sequence[str]:
         """Return the oldest name first, so that a new account never takes over another's mail."""
         return [name for _, name in sorted(self._spellings.get(folded, ()))]
+
+    def is_reused(self, address: str) -> bool:
+        """Return whether an account with the user part of this address has been recreated."""
+        return folded_user(address) in self._reused_users
 
     async def refresh(self, max_age_s: float = 0.0) -> None:
         """List the names again if the index is older than max_age_s and the rate limit permits."""
@@ -83,9 +88,12 @@ class NameIndex:
 
     async def _rebuild(self) -> None:
         spellings: dict[str, list[tuple[int, str]]] = {}
+        reused_users: set[str] = set()
         pacer = Pacer()
         try:
-            async for created_time_ms, name in self._list_names():
+            async for created_time_ms, name, is_reused in self._list_names():
+                if is_reused:
+                    reused_users.add(folded_user(name))
                 self._budget_names -= 1
                 if (folded := fold(name)) != name:
                     spellings.setdefault(folded, []).append((created_time_ms, name))
@@ -101,13 +109,15 @@ class NameIndex:
                 return
         finally:
             self._scan = None
-        self._listing_failed = False
+        self._listing_failed, self._reused_users = False, reused_users
         self._spellings, self._as_of_s = spellings, self._scan_started_s
 
-    async def _list_names(self) -> AsyncIterator[tuple[int, str]]:
+    async def _list_names(self) -> AsyncIterator[tuple[int, str, bool]]:
+        """Yield the creation time of each name, the name, and whether it had a predecessor."""
         async for account in self._mail.list_accounts(
             page_size=limits.PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
         ):
-            yield account.created_time_ms, account.account_id
+            is_reused = bool(account.predecessor_deleted_time_ms)
+            yield account.created_time_ms, account.account_id, is_reused
         async for alias in self._mail.list_aliases(page_size=limits.PAGE_SIZE_MAX):
-            yield alias.created_time_ms, alias.name
+            yield alias.created_time_ms, alias.name, False

@@ -12,7 +12,8 @@ import hashlib
 import re
 import zlib
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import Final
@@ -43,12 +44,12 @@ async def deliver(
     sender: str,
     trace_fields: bytes,
     data: Extent,
-    places: Iterable[Place],
+    incarnations: Mapping[Place, str],
 ) -> Failures:
     """Store the trace fields followed by the data. Return the places that failed, and why."""
-    accounts: defaultdict[str, dict[str, None]] = defaultdict(dict)
-    for place in places:
-        accounts[place.folder][place.account_id] = None
+    accounts: defaultdict[str, dict[str, str]] = defaultdict(dict)
+    for place, incarnation in incarnations.items():
+        accounts[place.folder][place.account_id] = incarnation
     # These are the bytes from which version 0.4.0 derives its ids, so a retry can span an upgrade.
     return_path = b"Return-Path: <%b>\r\n" % sender.encode(errors="surrogateescape")
     identity = SpooledMessage([return_path, data])
@@ -116,16 +117,19 @@ class _Delivery:
         self._upload_id = following_id(request_id, zlib.crc32(trace_fields) or 1)
         self._failed: dict[str, errors.MailraftError] = {}
 
-    async def run(self, accounts: Iterable[str], folder: str) -> Mapping[str, errors.MailraftError]:
+    async def run(
+        self, accounts: Mapping[str, str], folder: str
+    ) -> Mapping[str, errors.MailraftError]:
         """Return the accounts that did not receive the message, and why."""
         inline: list[Recipient] = []
-        for account in accounts:
+        for account, incarnation in accounts.items():
             try:
                 mailboxes = await _find_mailbox(self._mail, account, folder)
+                recipient = Recipient(account, mailboxes, incarnation=incarnation)
                 if len(self._message) <= limits.UPLOAD_ABOVE_BYTES:
-                    inline.append(Recipient(account, mailboxes))
+                    inline.append(recipient)
                 else:
-                    await self._upload_and_commit(account, mailboxes)
+                    await self._upload_and_commit(recipient)
             except errors.MailraftError as error:
                 self._failed[account] = error
         step = limits.RECIPIENTS_PER_DELIVERY_MAX  # aliases may expand to more than one call takes
@@ -134,15 +138,15 @@ class _Delivery:
                 await self._commit(bytes(self._message), inline[start : start + step])
         return self._failed
 
-    async def _upload_and_commit(self, account: str, mailboxes: Sequence[str]) -> None:
+    async def _upload_and_commit(self, recipient: Recipient) -> None:
+        account = recipient.account_id
+        mail = self._mail.for_incarnation(account, recipient.incarnation)
         # An account that already has the message may not have the quota to upload it again.
-        if await self._mail.wait_committed(account, self._request_id, deadline_s=DEADLINE_S):
+        if await mail.wait_committed(account, self._request_id, deadline_s=DEADLINE_S):
             return
         async with self._budget.uploads:
-            blob_id = await self._mail.upload(
-                account, self._message.open(), request_id=self._upload_id
-            )
-        await self._commit(b"", [Recipient(account, mailboxes, blob_id=blob_id)])
+            blob_id = await mail.upload(account, self._message.open(), request_id=self._upload_id)
+        await self._commit(b"", [replace(recipient, blob_id=blob_id)])
 
     async def _commit(self, raw: bytes, to: Sequence[Recipient]) -> None:
         try:

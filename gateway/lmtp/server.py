@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -31,8 +30,6 @@ REPLY_MAX_BYTES: Final = 510  # RFC 5321 section 4.5.3.1.5, without the CRLF
 IDLE_S: Final = 300.0  # RFC 5321 section 4.5.3.2.7
 RECIPIENTS_MAX: Final = limits.RECIPIENTS_PER_DELIVERY_MAX
 BAD_COMMANDS_MAX: Final = 20
-# Recipients are resolved again if their transaction has lasted longer than this.
-RESOLUTION_MAX_AGE_S: Final = 1.0
 
 _BDAT = re.compile(r"(\d+)( LAST)?", re.IGNORECASE | re.ASCII)
 _UNPRINTABLE = re.compile(r"[^ -~]")
@@ -57,8 +54,7 @@ class _Transaction:
 
     sender: str
     spool: Spool
-    recipients: list[tuple[str, Sequence[Place]]] = field(default_factory=list)
-    started_s: float = field(default_factory=time.monotonic)
+    recipients: list[tuple[str, Mapping[Place, str]]] = field(default_factory=list)
     chunking: bool = False  # whether BDAT has been used
     refusal: str = ""  # the reply for all recipients, once the data cannot be accepted
 
@@ -81,21 +77,18 @@ class _Transaction:
 
 
 class Lmtp:
-    """Serves LMTP connections.
-
-    budget: the gateway's, or the number of concurrent writes of a server that has its own.
-    """
+    """Serves LMTP connections."""
 
     def __init__(
         self,
         mail: AsyncClient,
         addresses: Addresses,
         name: str,
-        budget: SpoolBudget | int,
+        budget: SpoolBudget,
         metrics: GatewayMetrics | None = None,
     ) -> None:
         self.addresses, self.name = addresses, name
-        self.budget = SpoolBudget(budget) if isinstance(budget, int) else budget
+        self.budget = budget
         self._mail, self._metrics = mail, metrics or GatewayMetrics()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -121,23 +114,13 @@ class Lmtp:
         fields = trace_fields(sender, [address for address, _ in recipients])
         if transaction.refusal or len(fields) + len(data) > limits.UPLOAD_MAX_BYTES:
             return [transaction.refusal or _TOO_LARGE] * len(recipients)
-        if time.monotonic() - transaction.started_s > RESOLUTION_MAX_AGE_S:
-            recipients = [(each, await self._resolve_again(each)) for each, _ in recipients]
-        everywhere = (place for _, places in recipients for place in places)
-        failed = await deliver(self._mail, self.budget, sender, fields, data, everywhere)
+        # If a name was reused between two RCPT commands, the first incarnation defers both.
+        incarnations = dict(each for _, places in reversed(recipients) for each in places.items())
+        failed = await deliver(self._mail, self.budget, sender, fields, data, incarnations)
         return [
             _final_reply([failed[place] for place in places if place in failed])
-            if places
-            else _CHANGED
             for _, places in recipients
         ]
-
-    async def _resolve_again(self, address: str) -> Sequence[Place]:
-        """An account name may have passed to another user while the data was received."""
-        try:
-            return await self.addresses.places(address)
-        except (LeadsElsewhereError, errors.MailraftError):
-            return ()
 
 
 class _Session:
@@ -237,7 +220,7 @@ class _Session:
         if _INVALID_UTF8.search(address):
             return _UNKNOWN_USER
         try:
-            places = await self._lmtp.addresses.places(address)
+            places = await self._lmtp.addresses.resolve(address)
         except LeadsElsewhereError as error:
             return f"451 4.3.5 the MTA has to expand this alias: {error}"
         except errors.MailraftError as error:

@@ -39,10 +39,12 @@ class OnePassword:
 
 
 @asynccontextmanager
-async def one_node(folder: Path) -> AsyncIterator[str]:
+async def one_node(folder: Path, feature_level: int | None = None) -> AsyncIterator[str]:
     """Run a single-node cluster with its data in the given directory, and yield its address."""
     only = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
     found = mapfile.make([only], 1)
+    if feature_level is not None:
+        found.feature_level = feature_level
     options = NodeOptions(
         data_dir=folder,
         listen_address="127.0.0.1:0",

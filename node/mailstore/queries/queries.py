@@ -88,6 +88,12 @@ def account(view: View, account_id: str) -> record_pb2.AccountRecord:
     return record_pb2.AccountRecord.FromString(stored)
 
 
+def deletion_time_ms(view: View, account_id: str) -> int:
+    """Return when an account with this id was last deleted, or 0 if that has never happened."""
+    stored = view.get(keys.tombstone(prefix_of(account_id)))
+    return 0 if stored is None else record_pb2.AccountTombstone.FromString(stored).deleted_ms
+
+
 def account_state(view: View, account_id: str) -> command_pb2.AccountState:
     return state_of(account(view, account_id))
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import ClusterView
 from mailraft.node.mailstore.accounts.accounts import INBOX
@@ -62,10 +64,11 @@ class Accounts:
         record = await self._usage.account(at.replica, request.account_id, call)
         # Counting the usage may have let the replica apply more entries.
         at.served.index = at.replica.applied_index
+        deleted_ms = queries.deletion_time_ms(at.replica.view, request.account_id)
+        account = convert.account(request.account_id, record)
+        account.predecessor_deleted_time_ms = deleted_ms
         return pb.GetAccountResponse(
-            state=convert.state_token(record),
-            served=at.served,
-            account=convert.account(request.account_id, record),
+            state=convert.state_token(record), served=at.served, account=account
         )
 
     async def UpdateAccount(
@@ -97,6 +100,8 @@ class Accounts:
         done = await mutations.change(
             request, call, "delete_account", action, if_object=request.etag
         )
+        # An alias that the caller sets next must get a later millisecond than the deletion.
+        await asyncio.sleep(0.001)
         return pb.DeleteAccountResponse(state=done.state, served=done.served)
 
     async def ListAccounts(
@@ -167,6 +172,7 @@ class _Page:
                     after = account_id
                     continue
             shown = convert.account(account_id, record)
+            shown.predecessor_deleted_time_ms = queries.deletion_time_ms(replica.view, account_id)
             if not self._room.take(shown.ByteSize()):
                 return self._end(replica, after)
             self._left -= 1

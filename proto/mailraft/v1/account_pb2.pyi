@@ -58,6 +58,7 @@ class Account(_message.Message):
     MAILBOXES_FIELD_NUMBER: _builtins.int
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
+    PREDECESSOR_DELETED_TIME_MS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     """Chosen by the caller at creation, and immutable. See common.proto for the format."""
     etag: _builtins.str
@@ -77,6 +78,11 @@ class Account(_message.Message):
     incarnation: _builtins.str
     """Output only. An opaque value that distinguishes this account from every earlier and later
     account with the same account_id. See ReadOptions.incarnation.
+    """
+    predecessor_deleted_time_ms: _builtins.int
+    """Output only, in GetAccount and ListAccounts. The leader's time at the deletion
+    of the previous account with this account_id, or 0 if there was none. An alias
+    that was set at or before this time does not deliver to this account.
     """
     @_builtins.property
     def quota(self) -> Global___Quota:
@@ -108,10 +114,11 @@ class Account(_message.Message):
         mailboxes: _builtins.int = ...,
         undelete_window_ms: _builtins.int = ...,
         incarnation: _builtins.str = ...,
+        predecessor_deleted_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "created_time_ms", b"created_time_ms", "etag", b"etag", "highest_modseq", b"highest_modseq", "incarnation", b"incarnation", "mailboxes", b"mailboxes", "quota", b"quota", "undelete_window_ms", b"undelete_window_ms", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "created_time_ms", b"created_time_ms", "etag", b"etag", "highest_modseq", b"highest_modseq", "incarnation", b"incarnation", "mailboxes", b"mailboxes", "predecessor_deleted_time_ms", b"predecessor_deleted_time_ms", "quota", b"quota", "undelete_window_ms", b"undelete_window_ms", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from imap_gateway import one_node
 from mailraft.client import Ack, AsyncClient, Client, Consistency, errors, incarnation_of
 from mailraft.client.aio.transport import Transport
 from mailraft.client.ids import request_ids
@@ -16,7 +17,6 @@ from mailraft.node.server import NodeServer
 from mailraft.node.services.writing import incarnations as leader_checks
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import feature_levels
-from node_at_level import node_at_level
 from three_nodes import all_up
 
 MAIL = b"Subject: hello\r\n\r\nbody\r\n"
@@ -26,7 +26,7 @@ LARGE = MAIL + b"0123456789abcde\n" * 70_000
 @pytest.fixture(params=[3, 4])
 async def address(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[str]:
     """A node below and at the level that makes the check atomic."""
-    async with node_at_level(tmp_path, request.param) as found:
+    async with one_node(tmp_path, request.param) as found:
         yield found
 
 

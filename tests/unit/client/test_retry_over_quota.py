@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from imap_gateway import one_node
 from mailraft.client import AsyncClient, errors
 from mailraft.client.ids import request_ids
-from node_at_level import node_at_level
 
 
 @pytest.mark.parametrize("level", [3, 4])
@@ -14,7 +14,7 @@ from node_at_level import node_at_level
 async def test_a_retry_into_a_full_account(tmp_path: Path, level: int, lines: int) -> None:
     """It gets the first answer, also with fewer recipients; other mail is still refused."""
     raw = b"Subject: hello\r\n\r\n" + b"0123456789abcde\n" * lines
-    async with node_at_level(tmp_path, level) as node, AsyncClient(node, insecure=True) as mail:
+    async with one_node(tmp_path, level) as node, AsyncClient(node, insecure=True) as mail:
         for name in ("alice", "bob", "carol"):
             await mail.create_account(name, max_bytes=len(raw) * 3 // 2)
         delivery, append = request_ids.next(), request_ids.next()

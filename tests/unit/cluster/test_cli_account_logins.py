@@ -169,7 +169,7 @@ def test_rename_carries_passwords_and_aliases(admin: Admin) -> None:
         "a@example.org": ["amy", "amy+lists"],
         "b@example.org": ["ann@example.net", "ann@external.test", "amy"],
     }
-    assert client.get_account("bob@example.org").attributes == {FORWARD_ATTRIBUTE: "amy"}
+    assert client.get_account("bob@example.org").attributes[FORWARD_ATTRIBUTE] == "amy"
     assert client.get_account("amy").attributes == {"key": "value"}
     assert [client.check_password("amy", each) for each in ("main", "geheim")] == ["", "phone"]
 

@@ -12,6 +12,7 @@ import pytest
 from doors import open_door
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway.common.addresses import Addresses
+from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.lmtp import server
 from mailraft.gateway.lmtp.server import Lmtp
 
@@ -22,7 +23,9 @@ PATH = b"Return-Path: <carol@example.org>\r\n"
 @pytest.fixture
 async def port(mail: AsyncClient) -> AsyncIterator[int]:
     """Of a door."""
-    async with open_door(Lmtp(mail, Addresses(mail), "mx.example.org", 4).serve) as found:
+    async with open_door(
+        Lmtp(mail, Addresses(mail), "mx.example.org", SpoolBudget(4)).serve
+    ) as found:
         yield found
 
 

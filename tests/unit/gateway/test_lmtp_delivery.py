@@ -7,10 +7,12 @@ import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from email.utils import formatdate
+from pathlib import Path
 
 import pytest
 
 from doors import open_door
+from imap_gateway import one_node
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors, id_of_mail
 from mailraft.gateway.common.addresses import Addresses
 from mailraft.gateway.common.spool import MIB, SpoolBudget
@@ -35,7 +37,9 @@ async def connect(
     store: AsyncClient, budget: SpoolBudget | None = None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """Connect to a new LMTP server, which shares nothing with an earlier one but the store."""
-    async with open_door(Lmtp(store, Addresses(store), "mx", budget or 4).serve) as port:
+    async with open_door(
+        Lmtp(store, Addresses(store), "mx", budget or SpoolBudget(4)).serve
+    ) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"LHLO client\r\n")
         await reader.readuntil(b"250 SIZE")
@@ -200,23 +204,30 @@ async def test_a_silent_sender_delays_nobody(store: AsyncClient) -> None:
     ]
 
 
-@pytest.mark.parametrize("slow", [False, True])
-async def test_an_account_is_renamed_during_data(
-    store: AsyncClient, monkeypatch: pytest.MonkeyPatch, slow: bool
+@pytest.mark.parametrize("feature_level", [3, 4])
+@pytest.mark.parametrize("data", [TEXT, LARGE], ids=["inline", "uploaded"])
+@pytest.mark.parametrize("recreated", [False, True])
+async def test_an_account_that_is_replaced_after_rcpt_defers_the_message(
+    tmp_path: Path, feature_level: int, data: bytes, recreated: bool
 ) -> None:
-    """Mail for its alias neither bounces nor reaches a later account of the old name."""
-    monkeypatch.setattr("mailraft.gateway.lmtp.server.RESOLUTION_MAX_AGE_S", 0 if slow else 60)
-    await store.set_alias("info", ["alice"])
-    async with connect(store) as (reader, writer):
-        writer.write(b"MAIL FROM:<>\r\nRCPT TO:<info>\r\nDATA\r\n")
-        await reader.readuntil(b"on a line\r\n")
-        await store.set_alias("info", ["bob"])
-        await store.delete_account("alice")
-        if slow:
-            await store.create_account("alice")
-        writer.write(TEXT + b".\r\n")
-        assert (await reader.readline())[:3] == (b"250" if slow else b"451")
-    assert len(await stored(store, "bob")) == slow
+    """A message neither bounces nor reaches a later account of the name that RCPT resolved."""
+    async with one_node(tmp_path, feature_level) as node, AsyncClient(node, insecure=True) as store:
+        for account in ("alice", "bob", "carol"):
+            await store.create_account(account)
+        await store.set_alias("info", ["alice"])
+        async with connect(store) as (reader, writer):
+            writer.write(b"MAIL FROM:<>\r\nRCPT TO:<info>\r\nRCPT TO:<carol>\r\nDATA\r\n")
+            await reader.readuntil(b"354 ")
+            await reader.readline()
+            await store.set_alias("info", ["bob"])
+            await store.delete_account("alice")
+            if recreated:
+                await store.create_account("alice")
+            writer.write(data + b".\r\n")
+            assert [(await reader.readline())[:3] for _ in range(2)] == [b"451", b"250"]
+        assert await send(store, data, [b"info"]) == [DELIVERED]
+        assert len(await stored(store, "bob")) == 1
+        assert not recreated or not await stored(store, "alice")
 
 
 async def test_a_full_spool_defers_the_message(store: AsyncClient) -> None:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from imap_gateway import one_node
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.node.services.accounts import logins
 from mailraft.wire import passwords
-from node_at_level import node_at_level
 from three_nodes import Nodes, all_up, until
 
 # "geheim", by another program: doveadm pw.
@@ -172,7 +172,7 @@ async def test_a_rehash_does_not_undo_a_concurrent_change(
 
 async def test_new_schemes_and_rehashing_need_level_4(tmp_path: Path) -> None:
     """A node of 0.4.0 could neither verify the one nor apply the other."""
-    async with node_at_level(tmp_path, 3) as address, AsyncClient(address, insecure=True) as mail:
+    async with one_node(tmp_path, 3) as address, AsyncClient(address, insecure=True) as mail:
         await mail.create_account("alice")
         with pytest.raises(errors.FeatureNotEnabledError):
             await mail.set_password("alice", "{PLAIN-MD5}" + "0" * 32)

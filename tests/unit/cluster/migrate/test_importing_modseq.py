@@ -7,8 +7,8 @@ from tests.unit.cluster.migrate.test_importing import client, run
 from tests.unit.cluster.migrate.test_importing_uids import fill, uids_of
 from tests.unit.node.services.test_node import ALICE
 
+from imap_gateway import one_node
 from mailraft.client import AsyncClient, errors
-from node_at_level import node_at_level
 
 __all__ = ["client"]
 
@@ -57,7 +57,7 @@ async def test_below_the_feature_level_the_import_warns(tmp_path: Path) -> None:
     """UIDs are kept as before."""
     fill(tmp_path / "Maildir", "V77 N5", {1: 3})
     async with (
-        node_at_level(tmp_path / "node", 3) as address,
+        one_node(tmp_path / "node", 3) as address,
         AsyncClient(address, insecure=True) as mail,
     ):
         await mail.create_account(ALICE)

@@ -8,9 +8,9 @@ import pytest
 from tests.unit.cluster.migrate.test_importing import client, run
 from tests.unit.node.services.test_node import ALICE
 
+from imap_gateway import one_node
 from mailraft.client import AsyncClient, NewMessage
 from mailraft.cluster.migrate.files import write_file
-from node_at_level import node_at_level
 
 __all__ = ["client"]
 
@@ -27,7 +27,7 @@ async def dates_of(mail: AsyncClient) -> list[int]:
 async def test_the_client_stores_it(tmp_path: Path, level: int, stored_ms: int) -> None:
     """In every way that mail comes in; below level 4 it is one millisecond late."""
     async with (
-        node_at_level(tmp_path, level) as address,
+        one_node(tmp_path, level) as address,
         AsyncClient(address, insecure=True) as mail,
     ):
         await mail.create_account(ALICE)

@@ -13,14 +13,13 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
 from mailraft.gateway.imap.connection import Connection
 from mailraft.gateway.imap.errors import NoError
-from node_at_level import node_at_level
 
 
 @pytest.mark.parametrize("level", [3, 4])
 async def test_deleting_an_account_ends_its_connections(tmp_path: Path, level: int) -> None:
     """Deleting an account sends BYE on every gateway, and a new account of that name works."""
     async with (
-        node_at_level(tmp_path, level) as node,
+        imap_gateway.one_node(tmp_path, level) as node,
         AsyncClient(node, insecure=True) as mail,
         imap_gateway.gateway(node) as first,
         imap_gateway.gateway(node) as second,

@@ -10,7 +10,6 @@ import pytest
 import imap_gateway
 from imap_talk import Talk, connected
 from mailraft.client import AsyncClient
-from node_at_level import node_at_level
 
 MAIL = b"Subject: one\r\n\r\ntext\r\n"
 
@@ -42,7 +41,7 @@ async def test_a_move_to_a_mailbox_that_holds_the_message_loses_nothing(
 ) -> None:
     r"""COPYUID pairs correspond, and a \Deleted flag in the target does not destroy the mail."""
     async with (
-        node_at_level(tmp_path, level) as node,
+        imap_gateway.one_node(tmp_path, level) as node,
         AsyncClient(node, insecure=True) as mail,
         imap_gateway.gateway(node) as port,
     ):

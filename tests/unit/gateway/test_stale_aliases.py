@@ -1,0 +1,100 @@
+"""An alias never delivers to a later account that has the name of a deleted target."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from imap_gateway import one_node
+from mailraft.client import AsyncClient
+from mailraft.cluster.ops import alias_table
+from mailraft.cluster.ops.alias_references import AliasReferences
+from mailraft.gateway.common.addresses import Addresses
+
+DOMAINS = ["example.org"]
+INFO = "info@example.org"
+
+
+@pytest.fixture(params=[3, 4])
+async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[AsyncClient]:
+    """Yield a client of a node with the accounts alice and bob, at feature levels 3 and 4."""
+    async with (
+        one_node(tmp_path, request.param) as node,
+        AsyncClient(node, insecure=True) as client,
+    ):
+        for account in ("alice", "bob"):
+            await client.create_account(account)
+        yield client
+
+
+async def recreate(store: AsyncClient, account: str = "alice") -> None:
+    """Delete an account through the API, which leaves aliases unchanged, and create it again."""
+    await store.delete_account(account)
+    await store.create_account(account)
+
+
+@pytest.mark.parametrize("target", ["alice", "Alice+lists@example.org"])
+async def test_an_alias_of_a_deleted_account_is_unknown(store: AsyncClient, target: str) -> None:
+    """The new account gets no mail, login name or sender address until the alias is set again."""
+    addresses = Addresses(store, DOMAINS)
+    await store.set_alias(INFO, [target])
+    await recreate(store)
+    assert not await addresses.is_known(INFO)
+    assert not await addresses.resolve(INFO)
+    assert not await addresses.targets_of(INFO)
+    assert not await addresses.login_account(INFO)
+    assert not await addresses.senders(INFO)
+    await store.set_alias(INFO, [target])
+    assert await addresses.login_account(INFO) == "alice"
+
+
+@pytest.mark.parametrize("external_count", [0, 100])
+async def test_the_other_targets_remain(store: AsyncClient, external_count: int) -> None:
+    """Only the stale target is dropped, from a short list and from a long one."""
+    others = ["bob@example.org", *(f"u{n}@example.com" for n in range(external_count))]
+    await store.set_alias(INFO, ["alice@example.org", *others])
+    await recreate(store)
+    assert await Addresses(store, DOMAINS).targets_of(INFO) == others
+
+
+async def test_a_stale_alias_hides_no_other_name(store: AsyncClient) -> None:
+    """The new account receives mail for its own address, but not that of the old catch-all."""
+    addresses = Addresses(store, DOMAINS)
+    await store.set_alias("alice@example.org", ["alice"])
+    await store.set_alias("@example.org", ["alice"])
+    await recreate(store)
+    assert await addresses.places("alice@example.org") == (("alice", ""),)
+    assert not await addresses.is_known("anybody@example.org")
+
+
+async def test_an_alias_that_is_set_in_advance_serves_one_account(store: AsyncClient) -> None:
+    """A target that does not exist yet refers to the next account of that name only."""
+    addresses = Addresses(store, DOMAINS)
+    await store.delete_account("alice")
+    await alias_table.set_alias(store, INFO, ["alice"], force=True)
+    await store.create_account("alice")
+    assert await addresses.places(INFO) == (("alice", ""),)
+    await recreate(store)
+    assert await addresses.places(INFO) == ()
+
+
+async def test_forwarding_does_not_reach_a_later_account(store: AsyncClient) -> None:
+    """The forwarding addresses of an account become stale in the same way as alias targets."""
+    addresses, dora = Addresses(store, DOMAINS), "dora@example.org"
+    await store.create_account(dora)
+    await alias_table.set_alias(store, dora, [dora, "alice"])
+    assert await addresses.places(dora) == ((dora, ""), ("alice", ""))
+    await recreate(store)
+    assert await addresses.places(dora) == ((dora, ""),)
+
+
+async def test_rewriting_an_alias_does_not_revive_a_stale_target(store: AsyncClient) -> None:
+    """Renaming another member drops the stale target, and renaming the new account skips it."""
+    await store.set_alias(INFO, ["alice", "bob"])
+    await recreate(store)
+    references = await AliasReferences.load(store)
+    assert await references.plan_rename("alice", "alicia") == []
+    [change] = await references.plan_rename("bob", "robert")
+    assert change.targets == ["robert"]
