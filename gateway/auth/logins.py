@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, Protocol
+
+from cachetools import LRUCache
 
 from mailraft.client import AsyncClient, Consistency, incarnation_of
 from mailraft.gateway.common.address_syntax import fold
@@ -55,6 +56,17 @@ class LoginThrottledError(LoginFailedError):
     """
 
 
+class Authenticator(Protocol):
+    """The interface through which the IMAP server checks a user's name and password."""
+
+    async def authenticate(self, name: str, password: str, peer: str, /) -> Login:
+        """Return the account that the name and password identify.
+
+        `peer` is the client's IP address. Raises LoginFailedError if the login is rejected, and
+        MailraftError if the password cannot be checked at present.
+        """
+
+
 class Logins:
     """The logins of one gateway. `record` is called for each attempt."""
 
@@ -69,7 +81,7 @@ class Logins:
         self._slots = asyncio.Semaphore(CHECKS_AT_ONCE)
         self._by_network, self._by_account = _Failures(now), _Failures(now)
         # A stranger's guesses must not lock owners out of networks that they have logged in from.
-        self._known: OrderedDict[tuple[str, Login], None] = OrderedDict()
+        self._known: LRUCache[tuple[str, Login], None] = LRUCache(REMEMBERED_MAX)
 
     async def authenticate(self, name: str, password: str, peer: str, door: str = "imap") -> Login:
         """Return the account that has this name and password. `peer` is the client's IP address.
@@ -108,9 +120,6 @@ class Logins:
             self._by_account.add(claimed)
             raise LoginFailedError
         self._known[network, login] = None
-        self._known.move_to_end((network, login))
-        while len(self._known) > REMEMBERED_MAX:
-            self._known.popitem(last=False)
         return login
 
     async def _verify(self, claimed: Login, password: str) -> Login | None:
@@ -152,7 +161,8 @@ class _Failures:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._counts: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()  # count and time
+        # Each value is a count and the time of the last failure.
+        self._counts: LRUCache[Hashable, tuple[float, float]] = LRUCache(REMEMBERED_MAX)
 
     def count(self, key: Hashable) -> int:
         return round(self._decayed(key))
@@ -163,6 +173,3 @@ class _Failures:
 
     def add(self, key: Hashable) -> None:
         self._counts[key] = self._decayed(key) + 1.0, self._now()
-        self._counts.move_to_end(key)
-        while len(self._counts) > REMEMBERED_MAX:
-            self._counts.popitem(last=False)

@@ -35,7 +35,7 @@ from mailraft.gateway.imap.mailbox.recent import Key, Recent
 from mailraft.gateway.imap.untagged import MailboxSession
 
 if TYPE_CHECKING:
-    from mailraft.gateway.auth.logins import Logins
+    from mailraft.gateway.auth.logins import Authenticator
 
 T = TypeVar("T")
 Handler = Callable[["Connection", Any], Awaitable[str]]
@@ -53,7 +53,7 @@ class Shared:
     """The clients, settings, caches and limits that all connections of an IMAP server share."""
 
     mail: AsyncClient
-    logins: Logins
+    logins: Authenticator
     settings: settings.ImapSettings
     metrics: GatewayMetrics
     watching: Watching

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.auth.logins import Logins
+from mailraft.gateway.auth.logins import Authenticator
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.watching import Watching
@@ -28,7 +28,7 @@ class ImapServer:
     def __init__(
         self,
         mail: AsyncClient,
-        logins: Logins,
+        logins: Authenticator,
         settings: ImapSettings,
         metrics: GatewayMetrics | None = None,
         spools: SpoolBudget | None = None,
