@@ -1,7 +1,7 @@
-"""Doors for mail programs: LMTP in, IMAP out, and what Postfix asks.
+"""The gateway, which serves IMAP, LMTP and Postfix's lookup and authentication protocols.
 
-Built on mailraft.client alone. Any number of gateways run side by side: what they know is in the
-cluster.
+The gateway reaches the store only through mailraft.client. Any number of gateways can run side by
+side, because all persistent state is in the cluster.
 """
 
 import mailraft.wire  # noqa: F401 (installs the import names of earlier releases)

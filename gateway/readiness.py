@@ -1,4 +1,4 @@
-"""Determines whether the store answers the gateway, for /readyz and the log."""
+"""Checks whether the store responds to the gateway, for the /readyz endpoint and the log."""
 
 from __future__ import annotations
 
@@ -11,35 +11,39 @@ from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
-# The accounts need not exist. Several names reach several shards, so that one shard without a
-# leader does not take every gateway out of its load balancer.
+# These accounts do not need to exist. Several names are probed so that they reach several shards,
+# and one shard without a leader does not take every gateway out of its load balancer.
 _PROBE_ACCOUNTS: Final = ("postmaster", "hostmaster", "webmaster", "abuse")
 
 
 class Readiness:
-    """Holds the result of the last probe. `failure` is empty while the store answers."""
+    """Probes the store, and holds the result of the last probe.
+
+    `failure` describes why the gateway is not ready, and is empty while the store responds.
+    """
 
     def __init__(self, mail: AsyncClient) -> None:
         self._mail = mail
         self._logged_reason = ""
-        self.failure = "the store has not answered yet"
+        self.failure = "the store has not responded yet"
 
     async def probe(self, deadline_s: float) -> None:
-        """Send a few reads to the store, and log each change of the result."""
+        """Send a few reads to the store, update `failure`, and log it if the result has changed."""
         results = await asyncio.gather(*(self._read(name, deadline_s) for name in _PROBE_ACCOUNTS))
         error = None if None in results else results[0]
         reason = "" if error is None else type(error).__name__
-        self.failure = "" if error is None else f"the store does not answer: {error} ({reason})"
+        self.failure = "" if error is None else f"the store does not respond: {error} ({reason})"
         if reason != self._logged_reason:
             if reason:
                 log.warning("not ready: %s", self.failure)
             else:
-                log.info("ready: the store answers again")
+                log.info("ready: the store is responding again")
         self._logged_reason = reason
 
     async def _read(self, account: str, deadline_s: float) -> Exception | None:
         try:
-            # A replica without a quorum would still answer a local read, but serve no IMAP command.
+            # A replica without a quorum would still answer a local read, although it could not
+            # serve any IMAP command.
             await self._mail.get_account(
                 account, consistency=Consistency.LINEARIZABLE, deadline_s=deadline_s
             )

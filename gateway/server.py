@@ -1,4 +1,4 @@
-"""One gateway: its doors, and the client behind them."""
+"""Runs one gateway: its listeners, their connection limits and the readiness probe."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ from mailraft.gateway.readiness import Readiness
 log = logging.getLogger(__name__)
 
 HANDSHAKE_S: Final = 10.0
-LOOK_S: Final = 5.0  # between two questions whether the cluster is there
+LOOK_S: Final = 5.0  # The interval between readiness probes.
 SOCKET_MODE: Final = 0o660
-BACKLOG: Final = 1_024  # after a restart all mail programs come back at once
+BACKLOG: Final = 1_024  # All mail clients reconnect at once after a restart.
 _BUSY: Final = {
     "lmtp": b"421 4.3.2 too many connections\r\n",
     **dict.fromkeys(("imap", "imaps"), b"* BYE [UNAVAILABLE] Too many connections\r\n"),
@@ -49,38 +49,44 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class GatewayOptions:
-    """name: of this host, for greetings. domains: as Addresses has them.
+    """The configuration of a gateway.
 
-    Each door is at HOST:PORT or at the path of a socket; empty: it is not there.
+    `name` is the host name that the LMTP greeting announces. In each of `domains`, `user@domain`
+    maps to the account `user`; if there are none, that applies to every domain. A listener address
+    is HOST:PORT or the path of a Unix socket, and an empty address disables the listener.
     """
 
     name: str
     domains: Sequence[str] = ()
     lmtp: str = ""
-    imap: str = ""  # with STARTTLS
-    imaps: str = ""  # with TLS from the first byte
+    imap: str = ""  # This listener offers STARTTLS.
+    imaps: str = ""  # This listener uses implicit TLS.
     tls: ServerTls | None = None
-    plain_login: bool = False  # passwords may come without TLS
+    plain_login: bool = False  # Whether passwords are accepted without TLS.
     imap_cache_bytes: int = CACHE_BYTES
     imap_connections_per_user_max: int = CONNECTIONS_PER_USER_MAX
     imap_connections_per_address_max: int = CONNECTIONS_PER_ADDRESS_MAX
     default_mailboxes: bool = False
     postfix_maps: str = ""
     postfix_sasl: str = ""
-    imap_connections_max: int = 10_000  # one watch takes as many accounts
-    connections_max: int = 4_096  # of mail servers
-    mails_max: int = 32  # on their way in at the same time
+    imap_connections_max: int = 10_000  # One watch covers at most this many accounts.
+    connections_max: int = 4_096  # This limit applies to connections from MTAs.
+    mails_max: int = 32  # The limit for concurrent message writes to the store.
     registry: CollectorRegistry = field(default=REGISTRY)
     audit: Callable[[Attempt], None] = lambda _: None
 
 
 class Gateway:
-    """Runs until it is stopped. The client is the caller's."""
+    """A gateway that serves connections from `start` until `stop`.
+
+    The caller owns the store client and must close it.
+    """
 
     def __init__(self, mail: AsyncClient, options: GatewayOptions) -> None:
         self._mail, self._options = mail, options
         self._servers: list[asyncio.Server] = []
-        # Counted apart: whoever fills the doors for IMAP must not keep mail out.
+        # IMAP clients and MTAs are counted separately, so that a flood of IMAP connections cannot
+        # block the delivery of mail.
         self._programs: set[asyncio.Task[None]] = set()
         self._mail_servers: set[asyncio.Task[None]] = set()
         self._readiness = Readiness(mail)
@@ -89,7 +95,10 @@ class Gateway:
         self._metrics = GatewayMetrics(options.registry)
 
     async def start(self) -> Mapping[str, str]:
-        """Open the doors; where each is. Raises OSError where an address is taken."""
+        """Open the configured listeners, and return the address of each by listener name.
+
+        Raises OSError if an address cannot be bound.
+        """
         options, opened = self._options, dict[str, str]()
         self._monitoring = asyncio.create_task(self._monitor())
         addresses = Addresses(self._mail, options.domains)
@@ -103,7 +112,7 @@ class Gateway:
             connections_per_user_max=options.imap_connections_per_user_max,
             connections_per_address_max=options.imap_connections_per_address_max,
         )
-        spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget
+        spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
         imap = ImapServer(self._mail, logins, settings, self._metrics, spools=spools)
         self._imap = imap
         if options.imaps and tls is not None:
@@ -123,7 +132,9 @@ class Gateway:
         return opened
 
     def checks(self) -> Mapping[str, str]:
-        """What must hold for it to be of use, and why it does not; empty: it does."""
+        """Return the failure reason of each readiness check by name, or "" for a check that
+        passes.
+        """
         return {"cluster": self._readiness.failure}
 
     def _record(self, attempt: Attempt) -> None:
@@ -131,7 +142,7 @@ class Gateway:
         self._options.audit(attempt)
 
     async def _monitor(self) -> None:
-        """Keep the readiness of the gateway and its TLS certificate up to date."""
+        """Probe the store and reload a renewed TLS certificate periodically, until cancelled."""
         while True:
             if self._options.tls is not None:
                 self._options.tls.renew()
@@ -139,7 +150,9 @@ class Gateway:
             await asyncio.sleep(LOOK_S)
 
     async def stop(self, grace_s: float) -> None:
-        """Take no more connections, and end those that are open: idle ones at the deadline."""
+        """Stop accepting connections, and close those that are still open after `grace_s`
+        seconds.
+        """
         if self._monitoring is not None:
             self._monitoring.cancel()
         for server in self._servers:
@@ -172,9 +185,9 @@ class Gateway:
                     await serve(reader, writer)
                 await hang_up(reader, writer)
             except asyncio.CancelledError:
-                pass  # by stop(); asyncio would log it as an error
+                pass  # stop() has cancelled this task, which asyncio would log as an error.
             except Exception:
-                log.exception("a connection to %s failed", name)
+                log.exception("a connection to the %s listener failed", name)
             finally:
                 writer.close()
                 among.discard(task)
@@ -186,7 +199,7 @@ class Gateway:
             server = await asyncio.start_unix_server(served, sock=_bound(Path(address)), **how)
         else:
             host, _, port = address.rpartition(":")
-            # The system takes [::] for IPv6 alone; no host at all is every address of both.
+            # Binding to [::] would accept only IPv6, whereas no host binds both address families.
             meant = None if host == "[::]" else host.strip("[]")
             server = await asyncio.start_server(served, meant, int(port), **how)
             address = f"{host}:{server.sockets[0].getsockname()[1]}"
@@ -195,7 +208,10 @@ class Gateway:
 
 
 def _bound(path: Path) -> socket:
-    """For this user and the group. One that a killed process left is replaced."""
+    """Return a Unix socket that is bound to the path and accessible to its owner and group.
+
+    A socket file that a killed process has left behind is replaced.
+    """
     if path.is_socket():
         path.unlink()
     made = socket(AF_UNIX)

@@ -1,4 +1,4 @@
-"""Authenticates users by password and throttles guessing."""
+"""Authenticates users by password, and throttles password guessing."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ from mailraft.gateway.common.address_syntax import fold
 from mailraft.gateway.common.addresses import Addresses
 from mailraft.wire import errors, limits
 
-# After this many wrong passwords from one address or for one account, further passwords are not
-# checked. One failure is forgotten every FORGET_S.
+# After this many wrong passwords from one IP address or for one account, further passwords are not
+# checked. The count decreases by one every FAILURE_DECAY_S seconds.
 FROM_ADDRESS_MAX: Final = 60
 FOR_ACCOUNT_MAX: Final = 20
 FORGET_S: Final = 30.0
-SLOW_FIRST_S, SLOW_MAX_S = 0.25, 5.0  # The delay of a refusal doubles with each failure.
-REMEMBERED_MAX: Final = 100_000  # addresses and accounts
-# Further attempts wait and are then subject to the limits, so parallel guessing gains nothing.
+SLOW_FIRST_S, SLOW_MAX_S = 0.25, 5.0  # The delay of a rejection doubles with each failure.
+REMEMBERED_MAX: Final = 100_000  # The number of networks and of accounts that are tracked.
+# Further attempts wait for a slot and are then subject to the failure limits, so that guessing in
+# parallel gains nothing.
 CHECKS_AT_ONCE: Final = 8
 WAIT_S: Final = 30.0
 
@@ -30,14 +31,21 @@ Outcome = Literal["ok", "wrong", "limited"]
 
 
 class Login(NamedTuple):
-    """One incarnation of an account. A later account of the same name is a different one."""
+    """The identity of an authenticated user: an account id and the account's incarnation.
+
+    The incarnation distinguishes the account from a later account with the same id.
+    """
 
     account_id: str
     incarnation: str
 
 
 class Attempt(NamedTuple):
-    """A login attempt. The account is empty for an unknown name, which may be a password."""
+    """The record of one login attempt, for the metrics and the audit log.
+
+    `account` is empty if the login name is unknown, because the user may have typed a password
+    there.
+    """
 
     door: str
     account: str
@@ -46,13 +54,13 @@ class Attempt(NamedTuple):
 
 
 class LoginFailedError(Exception):
-    """The login was refused."""
+    """The login was rejected, normally because the name or the password is wrong."""
 
 
 class LoginThrottledError(LoginFailedError):
-    """The password was not checked because of earlier failures.
+    """The password was not checked, because too many recent logins have failed.
 
-    This must be reported as a temporary failure, or mail clients discard a correct password.
+    Servers must report this as a temporary failure, or mail clients discard a correct password.
     """
 
 
@@ -68,7 +76,10 @@ class Authenticator(Protocol):
 
 
 class Logins:
-    """The logins of one gateway. `record` is called for each attempt."""
+    """Checks login names and passwords against the store, and throttles repeated failures.
+
+    `record` is called with the outcome of each login attempt.
+    """
 
     def __init__(
         self,
@@ -80,16 +91,20 @@ class Logins:
         self._mail, self._addresses, self._record = mail, addresses, record
         self._slots = asyncio.Semaphore(CHECKS_AT_ONCE)
         self._by_network, self._by_account = _Failures(now), _Failures(now)
-        # A stranger's guesses must not lock owners out of networks that they have logged in from.
+        # This holds the networks from which each user has logged in successfully. A stranger's
+        # guesses must not lock the user out of those networks.
         self._known: LRUCache[tuple[str, Login], None] = LRUCache(REMEMBERED_MAX)
 
     async def authenticate(self, name: str, password: str, peer: str, door: str = "imap") -> Login:
-        """Return the account that has this name and password. `peer` is the client's IP address.
+        """Return the account that the login name and password identify.
 
-        Raises LoginFailedError after a growing delay, and MailraftError if the store fails.
+        `peer` is the client's IP address, and `listener` names the protocol for the metrics and the
+        audit log. Raises LoginFailedError, after a delay that grows with each failure, and
+        MailraftError if the store fails.
         """
         account_id, network = await self._addresses.login_account(name), _network(peer)
-        # An unknown name is checked and throttled too, so that it looks like an account.
+        # An unknown name is also checked and throttled, so that a client cannot tell it from an
+        # existing account.
         claimed = Login(fold(name[: limits.ACCOUNT_ID_MAX_BYTES + 1]), "")
         if account_id:
             claimed = Login(account_id, await self._read_incarnation(account_id))
@@ -97,7 +112,9 @@ class Logins:
             async with asyncio.timeout(WAIT_S), self._slots:
                 login = await self._check(claimed, password, network)
         except TimeoutError:
-            raise errors.OverloadedError("too many passwords wait to be checked") from None
+            raise errors.OverloadedError(
+                "too many password checks are waiting; retry later"
+            ) from None
         except LoginFailedError as error:
             outcome: Outcome = "limited" if isinstance(error, LoginThrottledError) else "wrong"
             self._record(Attempt(door, account_id, peer, outcome))
@@ -123,23 +140,23 @@ class Logins:
         return login
 
     async def _verify(self, claimed: Login, password: str) -> Login | None:
-        """Return the incarnation that has the password, or None if the password is wrong."""
+        """Check the password in the store. Return the verified identity, or None if it is wrong."""
         try:
             reply = await self._mail.verify_login(claimed.account_id, password)
         except (errors.LoginFailedError, errors.BadFieldError):  # A field is empty or too long.
             return None
-        if not claimed.incarnation:  # The name is no login name, even if an account has it.
+        if not claimed.incarnation:  # The name is not a login name, even if an account has this id.
             return None
         if reply.state:
             return Login(claimed.account_id, incarnation_of(reply.state))
-        # A node before 0.5.0 returns no state. Incarnations never recur, so equal ones before and
-        # after the check prove which one was checked.
+        # Nodes before 0.5.0 return no state. Incarnations never recur, so if the incarnation is the
+        # same before and after the check, it is the one that was checked.
         if await self._read_incarnation(claimed.account_id) != claimed.incarnation:
-            raise errors.UnavailableError("the account was replaced during the login")
+            raise errors.UnavailableError("the account was deleted or recreated during the login")
         return claimed
 
     async def _read_incarnation(self, account_id: str) -> str:
-        """Return the current incarnation, or "" if the account does not exist."""
+        """Return the account's current incarnation, or "" if the account does not exist."""
         try:
             account = await self._mail.get_account(account_id, consistency=Consistency.LINEARIZABLE)
         except errors.AccountNotFoundError:
@@ -148,7 +165,11 @@ class Logins:
 
 
 def _network(peer: str) -> str:
-    """Return the unit of throttling: an IPv4 address, or the /64 that an IPv6 client controls."""
+    """Return the network under which a client's failed logins are counted.
+
+    That is the address itself for IPv4, and its /64 prefix for IPv6, because one client usually
+    controls a whole prefix.
+    """
     try:
         address = ipaddress.IPv6Address(peer)
     except ValueError:
@@ -157,7 +178,7 @@ def _network(peer: str) -> str:
 
 
 class _Failures:
-    """Counts recent failures per key."""
+    """Counts failed logins for each network or account. The counts decay over time."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now

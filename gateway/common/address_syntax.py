@@ -21,8 +21,9 @@ _LIST_SEPARATOR = re.compile(r"[\x00-\x20\x7f,%]")
 
 
 class Address(NamedTuple):
-    """An address with an unquoted local part. A bare name has no domain, and a catch-all has no
-    local part.
+    """A mail address, split into its unquoted local part and its domain.
+
+    A bare account name has an empty domain, and a catch-all address has an empty local part.
     """
 
     local_part: str
@@ -30,7 +31,7 @@ class Address(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Split an address whose local part may or may not be quoted."""
+        """Parse an address whose local part may or may not be quoted."""
         local_part, at, domain = text.rpartition("@")
         if not at or not domain or _QUOTED_STRING.fullmatch(text):
             local_part, domain = text, ""
@@ -39,13 +40,13 @@ class Address(NamedTuple):
         return cls(local_part, domain)
 
     def unquoted(self) -> str:
-        """Return the address as it appears in an account id or an alias name."""
+        """Return the address without quoting, as it appears in an account id or an alias name."""
         return f"{self.local_part}@{self.domain}" if self.domain else self.local_part
 
     def quoted(self) -> str:
-        """Return the address as it appears in SMTP and in an address list.
+        """Return the address with its local part quoted where necessary, as SMTP requires.
 
-        Raises ValueError if no quoting can make it a single address.
+        Raises ValueError if no quoting can make it a single valid address.
         """
         local_part = self.local_part
         if not local_part or has_control_characters(local_part):
@@ -57,7 +58,10 @@ class Address(NamedTuple):
         return Address(local_part, self.domain).unquoted()
 
     def with_extension(self, extension: str) -> Address:
-        """Append an address extension, as Postfix's propagate_unmatched_extensions does."""
+        """Return the address with `+extension` appended to its local part.
+
+        Postfix's propagate_unmatched_extensions does the same. An empty extension changes nothing.
+        """
         if not extension:
             return self
         return Address(self.local_part + RECIPIENT_DELIMITER + extension, self.domain)
@@ -69,7 +73,7 @@ def has_control_characters(text: str) -> bool:
 
 
 def ascii_domain(domain: str) -> str:
-    """Return the domain in lower case and with A-labels (RFC 5890), if it has such a form."""
+    """Return the domain in lower case, converted to A-labels (RFC 5890) if that is possible."""
     if domain.isascii() or len(domain) > DOMAIN_MAX_LENGTH:
         return domain.lower()
     try:
@@ -79,14 +83,15 @@ def ascii_domain(domain: str) -> str:
 
 
 def is_valid_domain(domain: str) -> bool:
-    """Return whether this is a domain name, in either form, or an address literal."""
+    """Return whether the text is an ASCII or international domain name, or an address literal."""
     return len(domain) <= DOMAIN_MAX_LENGTH and bool(_ASCII_DOMAIN.fullmatch(ascii_domain(domain)))
 
 
 def fold(name: str) -> str:
-    """Return the form that all spellings of an address or a bare name have in common.
+    """Return the canonical ("folded") form of an address or account name, for comparisons.
 
-    Spellings differ in letter case, Unicode normalization, quoting and the form of the domain.
+    Names that differ only in letter case, Unicode normalization, quoting or the encoding of an
+    international domain have the same canonical form.
     """
     local_part, domain = Address.parse(name)
     local_part = unicodedata.normalize("NFC", local_part.casefold())
@@ -94,14 +99,14 @@ def fold(name: str) -> str:
 
 
 def sasl_username(account_id: str) -> str:
-    """Return the name under which Postfix knows an authenticated account.
+    """Return the SASL user name under which Postfix knows an authenticated account.
 
-    Postfix splits the owners of a sender address at commas and white space and has no quoting, so
-    these characters are percent-encoded.
+    Postfix splits the list of owners of a sender address at commas and white space, and has no
+    quoting, so these characters are percent-encoded.
     """
     return _LIST_SEPARATOR.sub(lambda match: quote(match[0], safe=""), account_id)
 
 
 def folded_user(name: str) -> str:
-    """Return the local part of an address or account name, folded and without its extension."""
+    """Return the local part of an address or account name, case-folded and without its `+tag`."""
     return Address.parse(fold(name)).local_part.partition(RECIPIENT_DELIMITER)[0]

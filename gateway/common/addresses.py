@@ -1,9 +1,9 @@
-"""Expands addresses to accounts for delivery, for logins and for Postfix's lookup tables.
+"""Resolves mail addresses to accounts, for delivery, logins and Postfix's lookup tables.
 
 Postfix expands an alias through the `aliases` table and then delivers the results over LMTP. An
 alias that contains its own address ("forward and keep a copy") therefore reaches LMTP after it has
-been expanded. So that nobody receives two copies, the work is divided for such an alias: the table
-returns only the address itself and the external targets, and LMTP delivers to all local targets.
+been expanded. To prevent duplicate copies, the work is divided for such an alias: the table returns
+only the address itself and the external targets, and LMTP delivers to all local targets.
 """
 
 from __future__ import annotations
@@ -19,29 +19,39 @@ from mailraft.gateway.common.pacing import Pacer
 from mailraft.wire import errors, limits
 
 DEPTH_MAX: Final = 10
-# This counts the targets of all nested aliases.
+# This limit counts the targets of all nested aliases together.
 TARGETS_MAX: Final = 2 * limits.ALIAS_TARGETS_MAX
 # For Postfix, the members of a longer alias are not looked up one by one to find stale targets.
 DIRECT_CHECK_TARGETS_MAX: Final = 20
 
 
 class Place(NamedTuple):
-    """An account, and the mailbox that the address extension names, as in `alice+lists`."""
+    """A delivery destination: an account, and the mailbox that the address extension names.
+
+    For `alice+lists`, the account is `alice` and the mailbox is `lists`.
+    """
 
     account_id: str
     folder: str = ""
 
 
 class LeadsElsewhereError(Exception):
-    """The gateway cannot deliver to an alias by itself; the MTA has to expand it."""
+    """The gateway cannot deliver to an alias by itself, usually because a target is external.
+
+    The MTA has to expand such an alias.
+    """
 
 
 class AliasLoopError(LeadsElsewhereError):
-    """An alias leads back to itself, is nested too deeply or has too many targets."""
+    """An alias refers back to itself, is nested too deeply or has too many targets."""
 
 
 class _Target(NamedTuple):
-    """A target of an alias, with its entry if it has one. `is_self` marks the user's own copy."""
+    """One target of an alias, with the local account or alias that it matches, if any.
+
+    `is_self` is true if the target is the account that owns the alias address, which is how users
+    keep a copy of forwarded mail.
+    """
 
     address: Address
     entry: Entry | None
@@ -49,8 +59,10 @@ class _Target(NamedTuple):
 
 
 class Addresses:
-    """In the given domains, `user@domain` maps to the account `user`. If there are none, this
-    applies to every domain. All methods raise MailraftError if the store does not answer.
+    """Resolves mail addresses and login names to accounts, following aliases.
+
+    In the given domains, `user@domain` maps to the account `user`. If no domains are given, this
+    applies to every domain. All methods raise MailraftError if the store does not respond.
     """
 
     def __init__(self, mail: AsyncClient, domains: Sequence[str] = ()) -> None:
@@ -58,14 +70,14 @@ class Addresses:
         self._index = NameIndex(mail)
 
     async def places(self, address: str) -> Sequence[Place]:
-        """Return the LMTP destinations of an address, as `resolve` does, without incarnations."""
+        """Return the accounts and mailboxes to which LMTP delivers the mail for an address."""
         return tuple(await self.resolve(address))
 
     async def resolve(self, address: str) -> Mapping[Place, str]:
         """Return the LMTP destinations of an address, each with the incarnation of its account.
 
-        The result is empty for an unknown user. Raises ExternalTargetError for an alias
-        that the MTA has to expand.
+        The result is empty for an unknown user. Raises ExternalTargetError for an alias that the
+        MTA has to expand.
         """
         expansion, parsed = self._expansion(catch_all=True), Address.parse(address)
         entry = await expansion.find(parsed)
@@ -93,7 +105,9 @@ class Addresses:
         return sorted(accounts - {""})
 
     async def is_known(self, address: str) -> bool:
-        """Return whether mail for the address should be accepted."""
+        """Return whether the address reaches an account or an alias, so that its mail is
+        accepted.
+        """
         expansion, parsed = self._expansion(catch_all=True, shallow=True), Address.parse(address)
         entry = await expansion.find(parsed)
         known = entry is not None and not await expansion.is_dangling(parsed, entry)
@@ -102,9 +116,10 @@ class Addresses:
         return known
 
     async def targets_of(self, address: str) -> Sequence[str]:
-        """Return the quoted addresses that Postfix substitutes, or none if this is not an alias.
+        """Return the quoted addresses that Postfix substitutes for an alias address.
 
-        Raises AliasLoopError, and ValueError if a target is not a valid address.
+        The result is empty if the address is not an alias. Raises AliasLoopError, and ValueError if
+        a target is not a valid address.
         """
         expansion, parsed = self._expansion(catch_all=True, shallow=True), Address.parse(address)
         entry = await expansion.find(parsed)
@@ -121,17 +136,17 @@ class Addresses:
         return list(dict.fromkeys(each.quoted() for each in results))
 
     async def find_name(self, name: str) -> Entry | None:
-        """Return the account or alias that has this name in any spelling."""
+        """Return the account or alias with this name, in any letter case or encoding, or None."""
         return await self._directory().find_name(name)
 
     async def unresolved_targets(self, entry: Entry) -> Sequence[str]:
-        """Return the targets that would match no account or alias if the entry were stored.
+        """Return the targets of a proposed alias that would match no account or alias.
 
-        Raises AliasLoopError.
+        Raises AliasLoopError if storing the alias would create a loop.
         """
         directory, address = self._directory(), Address.parse(entry.name)
         directory.assume(entry)
-        # A catch-all would hide every typing error.
+        # A catch-all would hide every mistyped target.
         expansion = _Expansion(directory, self._domains, catch_all=False)
         await expansion.expand(address, entry)
         targets = await expansion.targets(address, entry)
@@ -167,7 +182,11 @@ def _user_of(address: Address) -> str:
 
 
 class _Expansion:
-    """Follows the aliases of one address, and collects the local and the external recipients."""
+    """The expansion of one address, which follows its aliases and collects the recipients.
+
+    Local recipients are collected in `destinations`, and all others in `external`. With `shallow`,
+    the members of a long alias are not looked up individually.
+    """
 
     def __init__(
         self,
@@ -189,7 +208,10 @@ class _Expansion:
         self._pacer = Pacer()
 
     async def find(self, address: Address) -> Entry | None:
-        """Return the account or alias that matches the address, without its stale targets."""
+        """Return the account or alias that matches the address, or None.
+
+        Targets that were meant for a deleted account are removed from the result.
+        """
         while True:
             await self._pacer.checkpoint()
             entry = await self.directory.find(address)
@@ -218,16 +240,18 @@ class _Expansion:
         return tuple(target for target in entry.targets if target not in stale)
 
     async def targets(self, address: Address, entry: Entry) -> Sequence[_Target]:
-        """Resolve the direct targets of the entry that matched the address."""
+        """Look up the direct targets of the alias or forwarding account that matched the
+        address.
+        """
         key = address, entry.name
         if key not in self._targets:
             self._targets[key] = [await self._resolve(address, entry, t) for t in entry.targets]
         return self._targets[key]
 
     async def shallow_targets(self, address: Address, entry: Entry) -> Sequence[_Target]:
-        """Return the direct targets, but do not look up the complete addresses of other users.
+        """Return the direct targets of an alias, without looking up other users' full addresses.
 
-        Postfix receives those unchanged, and looks each of them up itself.
+        Postfix receives such addresses unchanged, and looks each of them up itself.
         """
         found, user = [], _user_of(address)
         for text in entry.targets:
@@ -240,7 +264,10 @@ class _Expansion:
         return found
 
     async def expand(self, address: Address, entry: Entry, path: tuple[str, ...] = ()) -> None:
-        """Add all recipients of the entry. The path holds the aliases that led to it."""
+        """Add the final recipients of an account or alias to this expansion, recursively.
+
+        `path` holds the names of the aliases that led to the entry, so that loops can be detected.
+        """
         if entry.is_account:
             self.places[Place(entry.name, entry.extension)] = entry.incarnation
         if not entry.targets:
@@ -250,7 +277,7 @@ class _Expansion:
             # Users who keep a copy may forward to each other.
             if entry.is_account or any(target.is_self for target in targets):
                 return
-            raise AliasLoopError(f"the alias {entry.name!r} leads back to itself")
+            raise AliasLoopError(f"the alias {entry.name!r} refers back to itself")
         # The result of a catch-all can depend on the address.
         if entry in self._expanded and not entry.name.startswith("@"):
             return
@@ -268,7 +295,9 @@ class _Expansion:
                 await self.expand(target.address, target.entry, (*path, entry.name))
 
     async def is_dangling(self, address: Address, entry: Entry) -> bool:
-        """Return whether no target of an alias exists, so that its mail could only bounce."""
+        """Return whether none of the targets of an alias exist, so that its mail would only
+        bounce.
+        """
         if entry.is_account:
             return False
         for text in entry.targets:
@@ -283,7 +312,9 @@ class _Expansion:
         return True
 
     async def is_retained(self, address: Address, entry: Entry) -> bool:
-        """Return whether the address itself remains a recipient after Postfix has expanded it."""
+        """Return whether an alias address remains a recipient after Postfix has expanded the
+        alias.
+        """
         if entry.is_account:
             return True
         for target in await self.shallow_targets(address, entry):
@@ -292,9 +323,9 @@ class _Expansion:
         return False
 
     async def qualify(self, target: _Target, domain: str) -> Address | None:
-        """Return an address with a domain that reaches the target, or None if there is none.
+        """Return a fully qualified address that reaches an alias target, or None if there is none.
 
-        `carol@example.net` may be another account than `carol`, so each domain has to be tried.
+        `carol@example.net` may be a different account from `carol`, so each local domain is tried.
         """
         if target.address.domain or target.entry is None or not (domain or self._domains):
             return self._with_domain(target.address, domain)

@@ -1,4 +1,4 @@
-"""Looks up the account or alias of one address, in the search order of Postfix's virtual(5)."""
+"""Looks up the account or alias for an address, in the search order of Postfix's virtual(5)."""
 
 from __future__ import annotations
 
@@ -18,20 +18,23 @@ from mailraft.gateway.common.name_index import NameIndex
 from mailraft.v1 import account_pb2, login_pb2
 from mailraft.wire import errors, limits
 
-# An alias cannot have the name of an account. Such an account lists the addresses that receive a
-# copy of its mail in this attribute, one per line.
+# An alias cannot have the same name as an account. An account that forwards its mail therefore
+# lists the forwarding addresses in this attribute, one per line.
 FORWARD_ATTRIBUTE: Final = "mailraft.forward"
 # This attribute holds the time at which the forwarding addresses were set, in milliseconds.
 FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
-# For this long, an existing name can hide a new and more specific one that is not in folded form.
+# The name index may be this old. For that long, an existing name can hide a new and more specific
+# name that is not stored in canonical (lower-case) form.
 INDEX_MAX_AGE_S: Final = 5.0
 
 
 class Entry(NamedTuple):
-    """An account or an alias, with the address extension that its name did not match.
+    """An account or an alias that an address lookup has found.
 
-    `targets_set_ms` is the time at which the targets were stored, or 0 if it is unknown.
-    `incarnation` and `predecessor_deleted_ms` are the values of an account in the API.
+    `targets` holds the targets of an alias or the forwarding addresses of an account, and
+    `targets_set_ms` the time at which they were stored, or 0 if that is unknown. `extension` is the
+    address extension that `name` did not match. `predecessor_deleted_ms` is the time at which an
+    earlier account with the same name was deleted, or 0 if there was none.
     """
 
     name: str
@@ -44,7 +47,9 @@ class Entry(NamedTuple):
 
     @classmethod
     def from_account(cls, account: account_pb2.Account) -> Self:
-        """Return the entry for an account, whose targets are its forwarding addresses."""
+        """Return the directory entry for an account, with its forwarding addresses as the
+        targets.
+        """
         set_ms = account.attributes.get(FORWARD_TIME_ATTRIBUTE, "")
         return cls(
             account.account_id,
@@ -57,7 +62,7 @@ class Entry(NamedTuple):
 
     @classmethod
     def from_alias(cls, alias: login_pb2.Alias) -> Self:
-        """Return the entry for an alias."""
+        """Return the directory entry for an alias."""
         targets, set_ms = tuple(alias.targets), alias.created_time_ms
         return cls(alias.name, is_account=False, targets=targets, targets_set_ms=set_ms)
 
@@ -78,10 +83,10 @@ def with_forwarding(account: account_pb2.Account, targets: Sequence[str]) -> dic
 
 
 class Directory:
-    """Serves one request, and reads each name from the store at most once during it.
+    """Looks up accounts and aliases for one request, and reads each name at most once.
 
-    In the given domains, `user@domain` maps to the name `user`. If there are none, this applies to
-    every domain. All lookups raise MailraftError if the store does not answer.
+    In the given domains, `user@domain` maps to the name `user`. If no domains are given, this
+    applies to every domain. All lookups raise MailraftError if the store does not respond.
     """
 
     def __init__(self, mail: AsyncClient, index: NameIndex, domains: Sequence[str]) -> None:
@@ -92,39 +97,45 @@ class Directory:
         self._index_refreshed = False
 
     def assume(self, entry: Entry) -> None:
-        """Answer as if the entry were stored, so that it can be checked before it is written."""
+        """Make later lookups treat the entry as stored, so that it can be validated before a
+        write.
+        """
         self._assumed[fold(entry.name)] = self._entries[entry.name] = entry
 
     def hide(self, name: str) -> None:
-        """Answer later lookups as if no account or alias had exactly this name."""
+        """Make later lookups behave as if no account or alias had exactly this name."""
         self._entries[name] = None
 
     def is_local(self, domain: str) -> bool:
-        """Return whether `user@domain` maps to the name `user`."""
+        """Return whether the domain is local, which means that `user@domain` maps to `user`."""
         return not self._domains or ascii_domain(domain) in self._domains
 
     def is_own_account(self, address: Address, entry: Entry) -> bool:
-        """Return whether the entry is an account that the address names without any alias."""
+        """Return whether the entry is an account that the address names directly, without an
+        alias.
+        """
         return entry.is_account and any(
             fold(key) == fold(entry.name) for key, _ in self._search_keys(address)
         )
 
     async def find(self, address: Address, *, accounts_only: bool = False) -> Entry | None:
-        """Return the most specific entry that matches the address, except for a catch-all."""
+        """Return the most specific account or alias that matches the address, ignoring
+        catch-alls.
+        """
         return await self._search(list(self._search_keys(address)), accounts_only=accounts_only)
 
     async def find_name(self, name: str) -> Entry | None:
-        """Return the entry that has this name in any spelling."""
+        """Return the account or alias with this name, in any letter case or encoding, or None."""
         return await self._search([(name, "")])
 
     async def find_catch_all(self, domain: str) -> Entry | None:
-        """Return the alias `@domain`."""
+        """Return the catch-all alias `@domain`, or None if the domain has none."""
         return await self.find_name(f"@{domain}") if domain else None
 
     async def find_target(self, holder: Entry, target: str, domain: str) -> Entry | None:
-        """Return the entry that a target of the alias `holder` names, ignoring any catch-all.
+        """Return the account or alias that one target of the alias `holder` refers to, or None.
 
-        A target without a domain is also looked up in `domain`.
+        A target without a domain is also looked up in `domain`. Catch-all aliases are ignored.
         """
         address = Address.parse(target)
         entry = await self.find(address)
@@ -150,7 +161,10 @@ class Directory:
         return entry is not None and holder.targets_set_ms <= entry.predecessor_deleted_ms
 
     async def with_reused_names(self, targets: Sequence[str]) -> list[str]:
-        """Return the targets that may name a recreated account, without looking up each of them."""
+        """Return the alias targets that may name an account that was deleted and created again.
+
+        The name index provides the result, so the targets are not looked up individually.
+        """
         await self._index.refresh()
         return [each for each in targets if self._index.is_reused(each)]
 
@@ -177,7 +191,7 @@ class Directory:
                 if entry is not None and (entry.is_account or not accounts_only):
                     return entry._replace(extension=extension)
         if keys and not self._index_refreshed:
-            # The name may have been created a moment ago, and a miss bounces mail.
+            # The name may have been created a moment ago, and a failed lookup bounces mail.
             await self._index.refresh()
             self._index_refreshed = True
             return await self._search(keys, accounts_only=accounts_only)

@@ -1,8 +1,8 @@
-"""Remembers how the keywords of an account are spelled.
+"""Preserves the letter case (the "spelling") of an account's IMAP keywords.
 
 The store keeps keywords in lower case, but mail clients expect `$MailFlagBit0` or `ToDo` back as
 they wrote it. The first spelling of each keyword is kept in attributes of the INBOX, so all
-gateways agree on it, and it is part of every backup and rename.
+gateways agree on it, and it is included in every backup and account rename.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ ATTRIBUTE_PREFIX: Final = "imap-keywords:"
 ATTRIBUTES_MAX: Final = 8
 ATTRIBUTE_MAX_BYTES: Final = 1_024
 ATTEMPTS_MAX: Final = 5
-# Keywords without a stored spelling, which a connection does not look up a second time.
+# A connection remembers up to this many keywords that have no stored spelling, so that it does not
+# look them up a second time.
 UNSPELLED_MAX: Final = 2_000
 
 _VALID_KEYWORD = re.compile(r'(?:(?![(){\]%*"\\])[!-~]){1,255}')
@@ -30,26 +31,28 @@ _SYSTEM_KEYWORDS = frozenset({"$answered", "$draft", "$flagged", "$seen"})
 
 
 class KeywordSpellings:
-    """The spellings of one account, as far as this object has loaded them."""
+    """A cache of the original letter case of one account's keywords, loaded from the store."""
 
     def __init__(self, mail: AsyncClient, account_id: str) -> None:
         self._mail, self._account_id = mail, account_id
-        self._spellings: dict[str, str] = {}  # by the keyword in lower case
+        self._spellings: dict[str, str] = {}  # The key is the keyword in lower case.
         self._unspelled: set[str] = set()
 
     def spell(self, flags: Iterable[str]) -> list[str]:
-        """Return the flags with each keyword in its stored spelling, if it has one."""
+        """Return the flags with each keyword in its stored letter case, if that is known."""
         return [self._spellings.get(each.lower(), each) for each in flags]
 
     async def load(self, flags: Iterable[str]) -> None:
-        """Read the stored spellings, unless all of these flags have been looked up before."""
+        """Load the stored letter case of keywords, unless all these flags were looked up before."""
         if unknown := self._unknown(flags):
             await self._read_inbox()
             self._note_unspelled(unknown)
 
     async def register(self, flags: Iterable[str]) -> None:
-        """Store the spelling of each new keyword. Call this before a message gets the flags, so
-        that whoever sees the keyword also finds its spelling.
+        """Store the letter case of each flag that is a new keyword.
+
+        Call this before the flags are set on a message, so that every client that sees a keyword
+        also finds its spelling.
         """
         flags = list(dict.fromkeys(flags))
         if not self._unknown(flags):
@@ -69,10 +72,10 @@ class KeywordSpellings:
                 break
             self._spellings = _parse_spellings(attributes)
             break
-        # A spelling is not worth refusing the keyword, which still works in lower case.
+        # If the spelling cannot be stored, the keyword is still accepted, and works in lower case.
         if left := self._unknown(flags):
             log.warning(
-                "the spelling of %d keywords of account %r could not be stored",
+                "the letter case of %d keywords of account %r could not be stored",
                 len(left),
                 self._account_id,
             )
@@ -86,7 +89,10 @@ class KeywordSpellings:
         return inbox
 
     def _unknown(self, flags: Iterable[str]) -> dict[str, str]:
-        """Return the first spelling of each keyword that has not been looked up."""
+        """Return the keywords among the flags that have not been looked up yet.
+
+        The result maps each keyword in lower case to its first spelling in `flags`.
+        """
         found: dict[str, str] = {}
         for flag in flags:
             key = flag.lower()
@@ -112,7 +118,7 @@ def _parse_spellings(attributes: Mapping[str, str]) -> dict[str, str]:
 
 
 def _add_spellings(attributes: Mapping[str, str], spellings: Iterable[str]) -> dict[str, str]:
-    """Return the attributes with as many of the spellings as fit."""
+    """Return a copy of the INBOX attributes with as many keyword spellings added as will fit."""
     result = dict(attributes)
     for spelling in spellings:
         for number in range(ATTRIBUTES_MAX):

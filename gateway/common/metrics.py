@@ -1,4 +1,4 @@
-"""What a gateway counts, for Prometheus."""
+"""The Prometheus metrics of a gateway."""
 
 from __future__ import annotations
 
@@ -8,30 +8,40 @@ _SECONDS = (0.002, 0.01, 0.05, 0.25, 1.0, 5.0, 30.0)
 
 
 class GatewayMetrics:
-    """registry: None where nobody asks for them."""
+    """The Prometheus metrics of one gateway. If `registry` is None, they are not exported."""
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
         def counter(name: str, meaning: str, *labels: str) -> Counter:
             return Counter(f"mailraft_gateway_{name}", meaning, labels, registry=registry)
 
         self.connections = Gauge(
-            "mailraft_gateway_connections", "Open connections.", ["door"], registry=registry
+            "mailraft_gateway_connections",
+            "Open connections, by listener.",
+            ["door"],
+            registry=registry,
         )
         self.refused = counter(
-            "connections_refused", "Connections closed at once: there are too many.", "door"
+            "connections_refused",
+            "Connections that were rejected because the limit was reached.",
+            "door",
         )
         self.logins = counter(
-            "logins", "Logins: ok, wrong, or limited (too many were wrong).", "door", "outcome"
+            "logins",
+            "Login attempts by outcome: ok, wrong, or limited (throttled after too many failures).",
+            "door",
+            "outcome",
         )
         self.recipients = counter(
-            "lmtp_recipients", "Recipients of mail: delivered, deferred or refused.", "outcome"
+            "lmtp_recipients",
+            "LMTP recipients by outcome: delivered, deferred or refused.",
+            "outcome",
         )
         self.answers = counter(
-            "imap_answers", "Commands by their answer: OK, NO, BAD or UNAVAILABLE.", "outcome"
+            "imap_answers", "IMAP commands by result: OK, NO, BAD or UNAVAILABLE.", "outcome"
         )
         self.commands = Histogram(
             "mailraft_gateway_imap_command_seconds",
-            "How long commands took, all but IDLE.",
+            "Duration of IMAP commands other than IDLE.",
             ["command"],
             buckets=_SECONDS,
             registry=registry,

@@ -1,8 +1,8 @@
-"""Finds accounts and aliases whose names are not stored in folded form, such as `Hugo`.
+"""Finds accounts and aliases whose names are not stored in lower case, such as `Hugo`.
 
-The store compares names exactly and distributes them by hash, so only a listing can find `Hugo`
-for `hugo`. The index holds spellings only. Callers look each one up in the store, so a stale entry
-never makes a deleted name exist.
+The store compares names exactly and distributes them by hash, so only a listing of all names can
+find `Hugo` for `hugo`. The index holds only the stored spellings. Callers look each one up in the
+store, so an outdated index never makes a deleted name appear to exist.
 """
 
 from __future__ import annotations
@@ -25,13 +25,16 @@ log = logging.getLogger(__name__)
 NAMES_PER_S: Final = 1_000
 BURST_NAMES: Final = 10_000
 SCAN_OVERHEAD_NAMES: Final = 100
-# A listing that takes longer continues in the background.
+# A lookup waits this long for a listing, which then continues in the background.
 SCAN_WAIT_S: Final = 3.0
 ENTRIES_MAX: Final = 1_000_000
 
 
 class NameIndex:
-    """Maps folded names to their stored spellings."""
+    """An index from canonical (lower-case) account and alias names to their stored spellings.
+
+    The index also records which account names have been reused after a deletion.
+    """
 
     def __init__(self, mail: AsyncClient, now: Callable[[], float] = time.monotonic) -> None:
         self._mail, self._now = mail, now
@@ -45,16 +48,19 @@ class NameIndex:
 
     @property
     def is_loaded(self) -> bool:
-        """Whether a listing has ever been completed."""
+        """Whether the index has been built from a complete listing of names at least once."""
         return self._as_of_s > -math.inf
 
     def check_available(self) -> None:
-        """Raise UnavailableError if a name may be missing because the last listing failed."""
+        """Raise UnavailableError if the index may be incomplete because its last refresh failed."""
         if self._listing_failed:
             raise errors.UnavailableError("the list of accounts and aliases is out of date")
 
     def spellings(self, folded: str) -> Sequence[str]:
-        """Return the oldest name first, so that a new account never takes over another's mail."""
+        """Return the stored names that have the given canonical form, oldest first.
+
+        The order ensures that a new account never takes over the mail of an older one.
+        """
         return [name for _, name in sorted(self._spellings.get(folded, ()))]
 
     def is_reused(self, address: str) -> bool:
@@ -62,9 +68,11 @@ class NameIndex:
         return folded_user(address) in self._reused_users
 
     async def refresh(self, max_age_s: float = 0.0) -> None:
-        """List the names again if the index is older than max_age_s and the rate limit permits."""
+        """Rebuild the index if it is older than `max_age_s` and the rate limit permits a
+        listing.
+        """
         required_s = self._now() - max_age_s
-        # A listing that is already running may have begun too early, so a second one may follow.
+        # A listing that is already running may have started too early, so a second one may follow.
         for _ in range(2):
             if self._as_of_s > required_s:
                 return
@@ -98,12 +106,15 @@ class NameIndex:
                 if (folded := fold(name)) != name:
                     spellings.setdefault(folded, []).append((created_time_ms, name))
                 if len(spellings) >= ENTRIES_MAX:
-                    log.warning("too many names are not in lower case; some must match exactly")
+                    log.warning(
+                        "too many account and alias names contain upper-case letters; some of "
+                        "them will match only in their exact spelling"
+                    )
                     break
                 await pacer.checkpoint()
         except errors.MailraftError as error:
-            log.warning("cannot list accounts and aliases to match names in any case: %s", error)
-            # A missing permission is permanent, and must not defer unknown recipients for ever.
+            log.warning("cannot list accounts and aliases for case-insensitive lookups: %s", error)
+            # A missing permission is permanent, so it must not defer unknown recipients forever.
             if not isinstance(error, errors.PermissionDeniedError):
                 self._listing_failed = True
                 return
@@ -113,7 +124,9 @@ class NameIndex:
         self._spellings, self._as_of_s = spellings, self._scan_started_s
 
     async def _list_names(self) -> AsyncIterator[tuple[int, str, bool]]:
-        """Yield the creation time of each name, the name, and whether it had a predecessor."""
+        """Yield (creation time, name, whether the name was used before) for all accounts and
+        aliases.
+        """
         async for account in self._mail.list_accounts(
             page_size=limits.PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
         ):

@@ -15,7 +15,7 @@ TIME_SLICE_S: Final = 0.002
 
 
 class Pacer:
-    """Divides one computation into time slices."""
+    """Divides a long computation into time slices, so that other connections can run in between."""
 
     def __init__(self) -> None:
         self._slice_end_s = time.monotonic() + TIME_SLICE_S

@@ -1,4 +1,4 @@
-"""The special use (RFC 6154) that a common mailbox name implies, for IMAP and for imports."""
+"""Maps common mailbox names to their special use (RFC 6154), for IMAP and for imports."""
 
 from __future__ import annotations
 
@@ -82,7 +82,10 @@ _PREFIXES = ("inbox", "[gmail]", "[google mail]")
 
 
 def role_of(path: tuple[str, ...]) -> MailboxRole:
-    """Return the role implied by the name of a top-level mailbox or a child of INBOX."""
+    """Return the special-use role that a mailbox's name implies, such as SENT for "Sent Items".
+
+    Only top-level mailboxes and the children of INBOX or of Gmail's prefix have an implied role.
+    """
     if path == (INBOX,):
         return MailboxRole.INBOX
     if len(path) > 1 and path[0].lower() in _PREFIXES:

@@ -1,9 +1,9 @@
-"""Buffers incoming messages, for LMTP and APPEND alike, under one memory budget per gateway.
+"""Buffers incoming messages from LMTP and APPEND under one memory budget per gateway.
 
 The store needs the size and the SHA-256 of a message before its first byte, so a message is
-received completely before it is written. What does not fit in memory goes to an unlinked temporary
-file. A sender therefore never waits for memory, and holds no shared slot while the gateway waits
-for its data: senders cannot deadlock, and a slow one delays nobody else.
+received completely before it is written. Data that does not fit in memory goes to an unlinked
+temporary file. A sender therefore never waits for memory, and holds no shared slot while the
+gateway waits for its data, so senders cannot deadlock, and a slow sender delays nobody else.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 MIB: Final = 1024 * 1024
-MEMORY_MAX_BYTES: Final = 128 * MIB  # of all spools together
-BUFFER_MAX_BYTES: Final = MIB  # of one spool
-TOTAL_MAX_BYTES: Final = 8192 * MIB  # in memory and in files
-ACCOUNT_MAX_BYTES: Final = 2048 * MIB  # so that one IMAP user cannot use up the total
+MEMORY_MAX_BYTES: Final = 128 * MIB  # The limit for all spools together.
+BUFFER_MAX_BYTES: Final = MIB  # The limit for one spool.
+TOTAL_MAX_BYTES: Final = 8192 * MIB  # This counts data in memory and in files.
+ACCOUNT_MAX_BYTES: Final = 2048 * MIB  # One IMAP user must not be able to use up the total.
 WRITES_MAX: Final = 32
-UPLOADS_MAX: Final = 8  # a node accepts 16 at a time from all gateways
+UPLOADS_MAX: Final = 8  # A node accepts 16 concurrent uploads from all gateways together.
 
 
 class SpoolFullError(Exception):
@@ -39,10 +39,11 @@ class SpoolFullError(Exception):
 
 
 class SpoolBudget:
-    """The resources that all incoming messages of a gateway share.
+    """The memory, disk space and write slots that all incoming messages of a gateway share.
 
-    A caller holds `writes` while it sends a small message to the store, and `uploads` while it
-    streams a large one. It never holds both, and neither while it waits for a client.
+    A caller holds the semaphore `writes` while it sends a small message to the store, and `uploads`
+    while it streams a large one. It never holds both, and holds neither while it waits for a
+    client.
     """
 
     def __init__(
@@ -60,11 +61,16 @@ class SpoolBudget:
         self._account_bytes: Counter[str] = Counter()
 
     def open(self, account: str = "") -> Spool:
-        """Return an empty spool, which the caller must close. LMTP passes no account."""
+        """Return a new empty spool, which the caller must close.
+
+        The data counts against the limit of `account`. LMTP passes no account.
+        """
         return Spool(self, account)
 
     def reserve(self, account: str, size_bytes: int) -> None:
-        """Count spooled bytes against the limits, or raise SpoolFullError."""
+        """Reserve spool capacity for an account, or raise SpoolFullError if a limit would be
+        exceeded.
+        """
         if self.total_bytes + size_bytes > self._total_max_bytes:
             raise SpoolFullError("too much mail is being received at once")
         if account:
@@ -74,7 +80,7 @@ class SpoolBudget:
         self.total_bytes += size_bytes
 
     def release(self, account: str, size_bytes: int) -> None:
-        """Undo `reserve`."""
+        """Release spool capacity that `reserve` has reserved for the account."""
         self.total_bytes -= size_bytes
         if account:
             self._account_bytes[account] -= size_bytes
@@ -83,7 +89,10 @@ class SpoolBudget:
 
 
 class Spool:
-    """The data of one LMTP transaction or one IMAP command: a file, followed by a buffer."""
+    """A buffer for the data of one LMTP transaction or one IMAP command.
+
+    Older data is in a temporary file, and the most recent data is in memory.
+    """
 
     def __init__(self, budget: SpoolBudget, account: str) -> None:
         self._budget, self._account = budget, account
@@ -101,7 +110,7 @@ class Spool:
         return self._file_bytes + len(self._buffer)
 
     async def write(self, data: bytes) -> None:
-        """Append data. After a SpoolFullError the spool can only be closed."""
+        """Append data to the spool. If this raises SpoolFullError, the spool can only be closed."""
         budget = self._budget
         budget.reserve(self._account, len(data))
         budget.memory_bytes += len(data)
@@ -124,11 +133,11 @@ class Spool:
             self._buffer = bytearray()
 
     def extent_from(self, offset: int) -> Extent:
-        """Return what was written since the spool had this length."""
+        """Return the range of the spool from `offset` to its current end."""
         return Extent(self, offset, len(self) - offset)
 
     def read(self, offset: int, size_bytes: int) -> bytes:
-        """Return a range of the data."""
+        """Return up to `size_bytes` of the spooled data, starting at `offset`."""
         data = b""
         if self._file is not None and offset < self._file_bytes:
             data = os.pread(self._file.fileno(), min(size_bytes, self._file_bytes - offset), offset)
@@ -136,7 +145,7 @@ class Spool:
         return data + self._buffer[start : start + size_bytes - len(data)]
 
     def close(self) -> None:
-        """Discard the data and return its share of the budget."""
+        """Discard the spooled data, and release its share of the gateway's budget."""
         self._budget.release(self._account, len(self))
         self._budget.memory_bytes -= len(self._buffer)
         file, self._file, self._file_bytes, self._buffer = self._file, None, 0, bytearray()
@@ -153,13 +162,13 @@ def _append_to(file: BinaryIO, data: bytearray) -> None:
 def _discard(file: BinaryIO) -> None:
     try:
         file.close()
-    except OSError as error:  # closing repeats a write that has already failed
+    except OSError as error:  # Closing retries a write that has already failed.
         log.debug("cannot close a temporary file: %s", error)
 
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """A range of a spool. It is valid until the spool is closed."""
+    """A byte range of a spool. The range is valid until the spool is closed."""
 
     spool: Spool
     offset: int
@@ -173,7 +182,7 @@ class Extent:
 
 
 class SpooledMessage:
-    """A message that consists of extents and short byte strings."""
+    """A message that is the concatenation of spool ranges and short byte strings."""
 
     def __init__(self, segments: Iterable[bytes | Extent]) -> None:
         self._segments = list(segments)
@@ -186,11 +195,15 @@ class SpooledMessage:
         return self.read(0, len(self))
 
     def read(self, offset: int, size_bytes: int) -> bytes:
-        """Return a range of the message, which is shorter than requested at the end."""
+        """Return `size_bytes` of the message from `offset`, or fewer if the message ends
+        earlier.
+        """
         return b"".join(map(bytes, self.segments(offset, offset + size_bytes)))
 
     def segments(self, start: int, end: int) -> list[bytes | Extent]:
-        """Return the segments that make up a range, without reading them."""
+        """Return the spool ranges and byte strings that cover `start` to `end`, without reading
+        them.
+        """
         end = min(end, len(self))
         found: list[bytes | Extent] = []
         while start < end:

@@ -1,4 +1,4 @@
-"""Reads a connection line by line or in pieces, with a bound and a deadline for each."""
+"""Reads a connection in lines or chunks, with size limits and an idle timeout."""
 
 from __future__ import annotations
 
@@ -8,26 +8,31 @@ from contextlib import suppress
 from typing import Final
 
 READ_BYTES: Final = 64 * 1024
-# For a last word to arrive: so long, and so much of what still comes is thrown away.
+# Before a connection is closed, further input is discarded for at most this time and this number of
+# reads, so that the last reply reaches the peer.
 LINGER_S, LINGER_READS = 1.0, 64
-CLOSE_S: Final = 30.0  # for a slow reader to take what is left
+CLOSE_S: Final = 30.0  # A slow peer has this long to read the remaining output.
 _END_OF_DATA: Final = b"\r\n.\r\n"
 
 
 class ClosedError(Exception):
-    """The other side went away, or has to."""
+    """The peer has closed the connection, or the server has decided to close it."""
 
 
 class SilentError(ClosedError):
-    """The other side said nothing for too long."""
+    """The peer has sent no data within the idle timeout."""
 
 
 class TooLongError(Exception):
-    """A line exceeds the limit. The next call returns the line after it."""
+    """An input line exceeds the length limit. The next read returns the line that follows it."""
 
 
 class Stream:
-    """One connection. idle_s: how long the other side may be silent, or read nothing."""
+    """A buffered reader and writer for one connection of a line-based protocol.
+
+    `idle_s` is how long the peer may send nothing, or leave output unread, before the connection
+    counts as closed.
+    """
 
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, idle_s: float
@@ -37,8 +42,12 @@ class Stream:
         self._in_long_line = False
 
     async def line(self, max_bytes: int) -> bytes:
-        """Without its end, CRLF or LF. Raises ClosedError, TooLongError."""
-        while self._in_long_line:  # its remainder must not be taken for a line of its own
+        """Read one line, and return it without its CRLF or LF.
+
+        Raises LineTooLongError if the line exceeds `max_bytes`, and ConnectionClosedError if the
+        connection ends.
+        """
+        while self._in_long_line:  # The rest of an overlong line is not a new line.
             end = self._read.find(b"\n")
             self._in_long_line = end < 0
             del self._read[: end + 1 or None]
@@ -58,7 +67,7 @@ class Stream:
         return found.rstrip(b"\r\n")
 
     async def exactly(self, count: int) -> bytes:
-        """Raises ClosedError."""
+        """Read exactly `count` bytes. Raises ConnectionClosedError if the connection ends first."""
         while len(self._read) < count:
             await self.more()
         found = bytes(self._read[:count])
@@ -66,7 +75,10 @@ class Stream:
         return found
 
     async def chunks(self, count: int) -> AsyncIterator[bytes]:
-        """Yield the next `count` bytes as they arrive. Raises ClosedError."""
+        """Yield the next `count` bytes in chunks as they arrive.
+
+        Raises ConnectionClosedError if the connection ends first.
+        """
         while count:
             if not self._read:
                 await self.more()
@@ -76,11 +88,13 @@ class Stream:
             yield chunk
 
     async def dot_terminated(self) -> AsyncIterator[bytes]:
-        """Yield the data of SMTP's DATA command without its dot-stuffing. Raises ClosedError.
+        """Yield the content of an SMTP DATA command in chunks, with its dot-stuffing removed.
 
-        Only CRLF ends a line, so a dot after a bare LF cannot end the data (RFC 5321, 4.1.1.4).
+        Only CRLF ends a line, so a dot after a bare LF cannot end the data (RFC 5321 section
+        4.1.1.4). Raises ConnectionClosedError if the connection ends first.
         """
-        # The first line may begin with a dot, or be the last. This CRLF is not part of the data.
+        # The first line may begin with a dot, or be the terminator. This CRLF lets it match like
+        # any other line, and is not part of the data.
         self._read[:0] = b"\r\n"
         start = 2
         while (end := self._read.find(_END_OF_DATA)) < 0:
@@ -100,7 +114,10 @@ class Stream:
         yield last.replace(b"\r\n.", b"\r\n")[start:]
 
     async def more(self) -> None:
-        """Wait for anything. Raises ClosedError."""
+        """Wait for more input, and append it to the read buffer.
+
+        Raises ConnectionClosedError if the connection ends or the idle timeout expires.
+        """
         try:
             async with asyncio.timeout(self._idle_s):
                 some = await self._reader.read(READ_BYTES)
@@ -113,7 +130,10 @@ class Stream:
         self._read += some
 
     async def write(self, text: bytes) -> None:
-        """Raises ClosedError where nobody reads it."""
+        """Send bytes to the peer.
+
+        Raises ConnectionClosedError if it has gone or has stopped reading.
+        """
         if self._writer.is_closing():
             raise ClosedError
         self._writer.write(text)
@@ -125,9 +145,12 @@ class Stream:
 
 
 async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Closes a connection so that its last line arrives: one with unread bytes would be reset."""
+    """Close a connection in such a way that the peer still receives the last reply.
+
+    Closing a socket with unread input would send a TCP reset, so pending input is discarded first.
+    """
     try:
-        with suppress(OSError):  # a time-out too
+        with suppress(OSError):  # This includes TimeoutError.
             if not writer.is_closing() and writer.can_write_eof():
                 writer.write_eof()
                 async with asyncio.timeout(LINGER_S):

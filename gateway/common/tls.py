@@ -10,7 +10,10 @@ log = logging.getLogger(__name__)
 
 
 class ServerTls:
-    """Serves a PEM certificate chain and its key, and follows their renewal. Raises OSError."""
+    """Provides the TLS context for a PEM certificate chain and key, and reloads renewed files.
+
+    The constructor raises OSError if the files cannot be loaded.
+    """
 
     def __init__(self, certificate: Path, key: Path) -> None:
         self._files = certificate, key
@@ -23,14 +26,17 @@ class ServerTls:
         self.context.sni_callback = self._use_current
 
     def renew(self) -> None:
-        """Load the files again if they have changed. The old certificate stays if that fails."""
+        """Reload the certificate and key if their files have changed.
+
+        If they cannot be loaded, the previous certificate remains in use.
+        """
         try:
             stamp = self._stamp()
             if stamp != self._loaded_stamp:
                 self._current, self._loaded_stamp = self._load(), stamp
                 log.info("loaded the renewed certificate %s", self._files[0])
-        except OSError as error:  # only one of the files may have been replaced so far
-            log.warning("the new certificate %s cannot be read yet: %s", self._files[0], error)
+        except OSError as error:  # Only one of the two files may have been replaced so far.
+            log.warning("cannot load the renewed certificate %s yet: %s", self._files[0], error)
 
     def _use_current(self, session: ssl.SSLObject, _name: str | None, _: ssl.SSLContext) -> None:
         session.context = self._current

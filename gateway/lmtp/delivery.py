@@ -1,4 +1,4 @@
-"""Writes a message that arrived over LMTP to the accounts of its recipients, once for each.
+"""Stores a message that arrived over LMTP in the account of each recipient, exactly once.
 
 An MTA that has lost the reply sends the message again, possibly to another gateway and with fewer
 recipients. The request id therefore depends only on the sender, the received bytes and the address
@@ -26,10 +26,11 @@ from mailraft.gateway.common.spool import Extent, SpoolBudget, SpooledMessage
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import errors, limits
 
-DEADLINE_S: Final = 55.0  # an MTA waits longer than this for the reply to a message
+DEADLINE_S: Final = 55.0  # An MTA waits longer than this for the reply to a message.
 HEADER_MAX_BYTES: Final = 64 * 1024
-# Anyone can choose an address extension. Mail in the other special-use mailboxes would pass for the
-# user's own, or be deleted unread. Junk is open because spam filters add an extension to reach it.
+# These are the roles of the mailboxes that an address extension may select. Anyone can choose an
+# extension, and mail in the other special-use mailboxes would look like the user's own or be
+# deleted unread. Junk is allowed because spam filters add an extension to reach it.
 OPEN_ROLES: Final = frozenset(
     {MailboxRole.NONE, MailboxRole.INBOX, MailboxRole.JUNK, MailboxRole.ARCHIVE}
 )
@@ -46,7 +47,11 @@ async def deliver(
     data: Extent,
     incarnations: Mapping[Place, str],
 ) -> Failures:
-    """Store the trace fields followed by the data. Return the places that failed, and why."""
+    """Deliver a message, which consists of `trace_fields` and `data`, to each destination.
+
+    `incarnations` maps each destination to the incarnation that its account must still have. Return
+    the error for each destination that did not receive the message.
+    """
     accounts: defaultdict[str, dict[str, str]] = defaultdict(dict)
     for place, incarnation in incarnations.items():
         accounts[place.folder][place.account_id] = incarnation
@@ -74,10 +79,11 @@ def _sha256(message: SpooledMessage) -> bytes:
 
 
 def _stable_time_s(head: bytes) -> float | None:
-    """Return a time that is the same in every attempt, if equal bytes imply the same message.
+    """Return a timestamp from the message header for use in the delivery's request id.
 
-    A Received field tells two submissions of the same text apart, and so does a Message-ID. Without
-    either, a second copy may be a second message, and it has to be stored.
+    The timestamp is the same in every retry. Return None if the header has no valid date, or has
+    neither a Received field nor a Message-ID. Without those fields, identical bytes may be a second
+    message, which has to be stored.
     """
     end = _HEADER_END.search(head)
     header = head[: end.end()] if end else head
@@ -120,7 +126,11 @@ class _Delivery:
     async def run(
         self, accounts: Mapping[str, str], folder: str
     ) -> Mapping[str, errors.MailraftError]:
-        """Return the accounts that did not receive the message, and why."""
+        """Deliver the message to the named mailbox of each account, and return the errors by
+        account.
+
+        `accounts` maps each account id to the incarnation that the account must still have.
+        """
         inline: list[Recipient] = []
         for account, incarnation in accounts.items():
             try:
@@ -132,7 +142,7 @@ class _Delivery:
                     await self._upload_and_commit(recipient)
             except errors.MailraftError as error:
                 self._failed[account] = error
-        step = limits.RECIPIENTS_PER_DELIVERY_MAX  # aliases may expand to more than one call takes
+        step = limits.RECIPIENTS_PER_DELIVERY_MAX  # Aliases may exceed the limit of one call.
         for start in range(0, len(inline), step):
             async with self._budget.writes:
                 await self._commit(bytes(self._message), inline[start : start + step])
@@ -156,8 +166,8 @@ class _Delivery:
             failed = receipt.failed
         except errors.MailraftError as error:
             failed = {recipient.account_id: error for recipient in to}
-        # The store remembers only requests that succeeded. An account that knows the id has the
-        # message, with another Delivered-To field or in another mailbox.
+        # The store remembers only requests that succeeded. An account that knows the request id
+        # therefore has the message, with a different Delivered-To field or in a different mailbox.
         self._failed |= {
             account: error
             for account, error in failed.items()
@@ -166,7 +176,10 @@ class _Delivery:
 
 
 async def _find_mailbox(mail: AsyncClient, account: str, folder: str) -> Sequence[str]:
-    """Return the id of the mailbox that an address extension names, or none for the INBOX."""
+    """Return the id of the mailbox that an address extension names, as a one-element sequence.
+
+    The result is empty if the message has to go to the INBOX.
+    """
     if not folder:
         return ()
     mailboxes = await mail.list_mailboxes(account, consistency=Consistency.LINEARIZABLE)

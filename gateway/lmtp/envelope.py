@@ -8,22 +8,28 @@ from typing import NamedTuple
 
 # A quoted local part may contain angle brackets (RFC 5321 section 4.1.2).
 _PATH = re.compile(r'<((?:"(?:[^"\\]|\\.)*+"|[^<>"])*+)>', re.DOTALL)
-# The MTA has already accepted the message, so refusing a malformed path would only bounce it.
+# The MTA has already accepted the message, so rejecting a malformed path would only bounce it.
 _MALFORMED_PATH = re.compile(r"<(.*?)>(?= |\Z)", re.DOTALL)
-_SOURCE_ROUTE = re.compile(r"\A@[^:]*:")  # ignored, see RFC 5321 appendix C
+_SOURCE_ROUTE = re.compile(r"\A@[^:]*:")  # Source routes are ignored (RFC 5321 appendix C).
 _SIZE = re.compile(r"(?:\A| )SIZE=(\d+)(?= |\Z)", re.IGNORECASE | re.ASCII)
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 
 class Path(NamedTuple):
-    """An address as it was written, and the SIZE parameter (RFC 1870), which is 0 if absent."""
+    """The argument of MAIL or RCPT: the address as it was written, and the declared message size.
+
+    `size_bytes` is the SIZE parameter (RFC 1870), or 0 if that is absent.
+    """
 
     address: str
     size_bytes: int
 
 
 def parse_path(keyword: str, arguments: str) -> Path | None:
-    """Parse `FROM:<address> parameters` or `TO:<address> parameters`. None is a syntax error."""
+    """Parse `FROM:<address> parameters` or `TO:<address> parameters`.
+
+    `keyword` is "FROM" or "TO". Return None if the syntax is invalid.
+    """
     name, _, rest = arguments.partition(":")
     rest = rest.lstrip(" ")
     found = _PATH.match(rest) or _MALFORMED_PATH.match(rest)
@@ -34,9 +40,10 @@ def parse_path(keyword: str, arguments: str) -> Path | None:
 
 
 def trace_fields(sender: str, recipients: Sequence[str]) -> bytes:
-    """Return the header fields that are prepended to a message.
+    """Return the Return-Path and Delivered-To header fields that are prepended to a message.
 
-    With several recipients, Delivered-To would disclose one of them to the others.
+    Delivered-To is omitted if there are several recipients, because it would disclose one of them
+    to the others.
     """
     fields = [f"Return-Path: <{sender}>"]
     if len(recipients) == 1:

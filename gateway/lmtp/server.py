@@ -1,4 +1,4 @@
-"""The LMTP server (RFC 2033), which replies for each recipient of a message.
+"""The LMTP server (RFC 2033), which sends a separate reply for each recipient of a message.
 
 A failure that may be temporary gets a 4xx reply, so that the MTA retries.
 """
@@ -25,7 +25,7 @@ from mailraft.wire import errors, limits
 
 log = logging.getLogger(__name__)
 
-LINE_MAX_BYTES: Final = 4_096  # of a command
+LINE_MAX_BYTES: Final = 4_096  # The limit for one command line.
 REPLY_MAX_BYTES: Final = 510  # RFC 5321 section 4.5.3.1.5, without the CRLF
 IDLE_S: Final = 300.0  # RFC 5321 section 4.5.3.2.7
 RECIPIENTS_MAX: Final = limits.RECIPIENTS_PER_DELIVERY_MAX
@@ -50,16 +50,16 @@ _REPLIES: Mapping[type[errors.MailraftError], str] = {
 
 @dataclass(slots=True)
 class _Transaction:
-    """The envelope of a message, and the data received so far."""
+    """One LMTP mail transaction: the envelope of a message, and the data received so far."""
 
     sender: str
     spool: Spool
     recipients: list[tuple[str, Mapping[Place, str]]] = field(default_factory=list)
-    chunking: bool = False  # whether BDAT has been used
-    refusal: str = ""  # the reply for all recipients, once the data cannot be accepted
+    chunking: bool = False  # Whether BDAT has been used.
+    refusal: str = ""  # The reply for all recipients once the data has been rejected.
 
     async def receive(self, chunks: AsyncIterator[bytes]) -> None:
-        """Read the chunks to their end, even after the message has been refused."""
+        """Append message data to the spool. After a rejection, the remaining data is discarded."""
         async for chunk in chunks:
             if self.refusal:
                 continue
@@ -77,7 +77,9 @@ class _Transaction:
 
 
 class Lmtp:
-    """Serves LMTP connections."""
+    """The LMTP server, which delivers the messages that an MTA sends to the recipients'
+    accounts.
+    """
 
     def __init__(
         self,
@@ -92,7 +94,7 @@ class Lmtp:
         self._mail, self._metrics = mail, metrics or GatewayMetrics()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serve one connection until either side ends it."""
+        """Serve one LMTP connection until either side closes it."""
         session = _Session(self, Stream(reader, writer, IDLE_S))
         with suppress(ClosedError):
             try:
@@ -103,12 +105,12 @@ class Lmtp:
                 session.end_transaction()
 
     def count(self, reply: str) -> str:
-        """Count the final reply for a recipient in the metrics, and return it."""
+        """Count the final LMTP reply for one recipient in the metrics, and return it unchanged."""
         self._metrics.recipients.labels(_OUTCOMES[reply[0]]).inc()
         return reply
 
     async def deliver(self, transaction: _Transaction) -> Sequence[str]:
-        """Store the message, and return the reply for each recipient."""
+        """Store the message of a transaction, and return the LMTP reply for each recipient."""
         sender, recipients = transaction.sender, transaction.recipients
         data = transaction.spool.extent_from(0)
         fields = trace_fields(sender, [address for address, _ in recipients])
@@ -124,7 +126,7 @@ class Lmtp:
 
 
 class _Session:
-    """The state of one connection."""
+    """The protocol state and the command handlers of one LMTP connection."""
 
     def __init__(self, lmtp: Lmtp, stream: Stream) -> None:
         self._lmtp, self._stream = lmtp, stream
@@ -133,7 +135,7 @@ class _Session:
         self._errors = 0
 
     async def run(self) -> None:
-        """Execute commands until ClosedError is raised."""
+        """Send the greeting, and execute LMTP commands until ConnectionClosedError is raised."""
         await self._reply(f"220 {self._lmtp.name} LMTP mailraft")
         pacer = Pacer()
         while True:
@@ -155,7 +157,7 @@ class _Session:
                 await self._reject("500 5.5.1 unknown command")
 
     def end_transaction(self) -> None:
-        """Discard the envelope and the data."""
+        """Discard the envelope and the data of the current mail transaction, if there is one."""
         if self._transaction is not None:
             self._transaction.spool.close()
             self._transaction = None
@@ -202,7 +204,7 @@ class _Session:
     async def _rcpt(self, arguments: str) -> None:
         path, transaction = parse_path("TO", arguments), self._transaction
         if transaction is None:
-            # With PIPELINING, all recipients follow a MAIL that was refused. That is no misconduct.
+            # With PIPELINING, RCPT commands follow a rejected MAIL, so they do not count as errors.
             await self._reply("503 5.5.1 send MAIL first")
         elif transaction.chunking:
             await self._reject("503 5.5.1 RCPT is not allowed after BDAT")
@@ -216,7 +218,10 @@ class _Session:
             await self._reply("250 2.1.5 ok")
 
     async def _add_recipient(self, transaction: _Transaction, address: str) -> str:
-        """Return the reply if the recipient is refused, and "" otherwise."""
+        """Add a recipient to the transaction.
+
+        Return the rejection reply, or "" if it is accepted.
+        """
         if _INVALID_UTF8.search(address):
             return _UNKNOWN_USER
         try:
@@ -233,12 +238,12 @@ class _Session:
     async def _data(self, _: str) -> None:
         transaction = self._transaction
         if transaction is None or not transaction.recipients:
-            # A pipelining MTA sends DATA before it knows that all recipients were refused.
+            # A pipelining MTA sends DATA before it knows that all recipients were rejected.
             await self._reply("503 5.5.1 no valid recipients")
         elif transaction.chunking:
             await self._reject("503 5.5.1 DATA is not allowed after BDAT")
         else:
-            await self._reply("354 end with a dot alone on a line")
+            await self._reply("354 end data with <CR><LF>.<CR><LF>")
             await transaction.receive(self._stream.dot_terminated())
             await self._finish(transaction)
 
@@ -248,7 +253,8 @@ class _Session:
             # Without a size, the data cannot be distinguished from commands.
             await self._disconnect("501 5.5.4 syntax: BDAT size [LAST]")
         size_bytes = int(found[1])
-        if size_bytes > 2 * limits.UPLOAD_MAX_BYTES:  # not worth reading to its end
+        # The data is too large to be worth discarding.
+        if size_bytes > 2 * limits.UPLOAD_MAX_BYTES:
             await self._disconnect(_TOO_LARGE)
         if transaction is None or not transaction.recipients:
             async for _ in self._stream.chunks(size_bytes):
@@ -296,9 +302,10 @@ _COMMANDS: Mapping[str, Callable[[_Session, str], Awaitable[None]]] = {
 
 
 def _final_reply(failures: Sequence[errors.MailraftError]) -> str:
-    """Return the reply for one recipient, which may be an alias of several accounts.
+    """Return the LMTP reply for one recipient, given the errors of its failed deliveries.
 
-    A temporary failure takes precedence, because the retry skips the accounts that succeeded.
+    A recipient may be an alias of several accounts. A temporary failure takes precedence over a
+    permanent one, because the retry skips the accounts that succeeded.
     """
     return min(map(_reply_to, failures), default="250 2.0.0 delivered")
 

@@ -1,1 +1,1 @@
-"""What Postfix asks: whom there is (socketmap), and whether a password is right (its SASL)."""
+"""The servers that Postfix queries: address lookups (socketmap) and SASL authentication."""

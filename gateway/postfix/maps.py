@@ -22,14 +22,14 @@ from mailraft.gateway.common.stream import ClosedError, Stream
 from mailraft.wire.errors import MailraftError
 
 REQUEST_MAX_BYTES: Final = 10_000
-REPLY_MAX_BYTES: Final = 100_000  # socketmap_table(5)
-IDLE_S: Final = 3_600.0  # Postfix keeps the connection
+REPLY_MAX_BYTES: Final = 100_000  # See socketmap_table(5).
+IDLE_S: Final = 3_600.0  # Postfix keeps its connections open.
 _DIGITS_MAX: Final = 10
 _NOT_FOUND: Final = "NOTFOUND "
 
 
 class Maps:
-    """Serves the tables `mailboxes`, `aliases` and `senders`."""
+    """A socketmap server for the Postfix lookup tables `mailboxes`, `aliases` and `senders`."""
 
     def __init__(self, addresses: Addresses) -> None:
         self._addresses = addresses
@@ -40,7 +40,7 @@ class Maps:
         }
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serve one connection until either side closes it."""
+        """Serve one socketmap connection until either side closes it."""
         stream = Stream(reader, writer, IDLE_S)
         with suppress(ClosedError):
             while (request := await _read_netstring(stream)) is not None:
@@ -74,7 +74,10 @@ class Maps:
 
 
 async def _read_netstring(stream: Stream) -> bytes | None:
-    """Return None for a malformed netstring, after which the stream cannot be parsed."""
+    """Read one netstring and return its content.
+
+    Return None if it is malformed, in which case the rest of the stream cannot be parsed.
+    """
     length = b""
     while (digit := await stream.exactly(1)) != b":":
         length += digit

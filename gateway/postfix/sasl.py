@@ -23,27 +23,27 @@ from mailraft.wire.errors import MailraftError
 
 LINE_MAX_BYTES: Final = 16 * 1024
 IDLE_S: Final = 3_600.0  # Postfix keeps the connection open.
-CALLS_MAX: Final = 100  # concurrent requests per connection
+CALLS_MAX: Final = 100  # The limit for concurrent requests on one connection.
 WRONG: Final = "Wrong name or password"
 # Dovecot 2.2 marks a temporary failure with the first field, and 2.3 with the second.
 _TEMPORARY_FAILURE: Final = ("temp", "code=temp_fail", "reason=Try again later")
 
 
 class Sasl:
-    """The authentication server."""
+    """A SASL server that checks passwords for Postfix, using Dovecot's authentication protocol."""
 
     def __init__(self, logins: Logins) -> None:
         self._logins, self._connections = logins, 0
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serve one connection until either side closes it."""
+        """Serve one authentication connection from Postfix until either side closes it."""
         self._connections += 1
         with suppress(ClosedError, TooLongError):
             await _Connection(self._logins, Stream(reader, writer, IDLE_S)).run(self._connections)
 
 
 class _Request(NamedTuple):
-    """An authentication in progress. The name is set once LOGIN has received it."""
+    """A SASL exchange in progress. `name` is set once the client has sent its user name."""
 
     id: str
     mechanism: str
@@ -52,7 +52,10 @@ class _Request(NamedTuple):
 
 
 class _Connection:
-    """Replies in any order, so that the delay after a wrong password holds up no other request."""
+    """One authentication connection from Postfix, on which requests are handled concurrently.
+
+    Replies are sent in any order, so the delay after a wrong password holds up no other request.
+    """
 
     def __init__(self, logins: Logins, stream: Stream) -> None:
         self._logins, self._stream = logins, stream
@@ -60,7 +63,10 @@ class _Connection:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self, number: int) -> None:
-        """Send the handshake and serve requests. Raises ClosedError and TooLongError."""
+        """Send the protocol handshake, and serve authentication requests until the connection ends.
+
+        Raises ConnectionClosedError or LineTooLongError.
+        """
         await self._stream.write(
             b"VERSION\t1\t2\nMECH\tPLAIN\tplaintext\nMECH\tLOGIN\tplaintext\n"
             b"SPID\t%d\nCUID\t%d\nCOOKIE\t%s\nDONE\n"
@@ -102,7 +108,7 @@ class _Connection:
             await self._step(request, response)
 
     async def _step(self, request: _Request, encoded: str) -> None:
-        """Process one response of the client."""
+        """Process one base64-encoded response of the client in a SASL exchange."""
         try:
             response = b64decode(encoded, validate=True).decode()
         except ValueError:
