@@ -46,16 +46,17 @@ inline RecipientResult to_recipient_result(const RecipientReply& recipient_reply
                       each.saved_ms, each.modseq});
   std::stable_sort(memberships.begin(), memberships.end(),
                    [](auto& a, auto& b) { return a.mailbox_id < b.mailbox_id; });
+  string blob_id = format_id('B', stored.body.index) + format_id('-', stored.body.ordinal);
   return {format_id('M', stored.message), std::move(memberships),
-      format_state_token(recipient_reply.state),
-          format_id('B', stored.body.index) + format_id('-', stored.body.ordinal),
-              format_id('T', stored.thread)};
+          format_state_token(recipient_reply.state), std::move(blob_id),
+          format_id('T', stored.thread)};
 }
 
 inline string build(Bytes reply) {
   NativeResults output;
   for (const RecipientReply& recipient_reply : parse_message<DeliverReply>(reply).recipients)
-    output.results.push_back(recipient_reply.refusal ? "" : serialize_message(to_recipient_result(recipient_reply)));
+    output.results.push_back(
+        recipient_reply.refusal ? "" : serialize_message(to_recipient_result(recipient_reply)));
   return serialize_message(output);
 }
 

@@ -15,7 +15,6 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import Call, to_error
 from mailraft.node.services.writing import content, mutations
 from mailraft.node.services.writing.parts import Asked, Part
-from mailraft.node.services.writing.results import refuse
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import bodies, errors
 
@@ -39,6 +38,8 @@ async def run(
             budget.take(sum(checked.sizes_bytes[:]))
     except errors.MailraftError:
         # The Python implementation attributes the error to one delivery or recipient.
+        # This includes a bug that one message's content triggers, because the other deliveries
+        # may be from other callers.
         return count, None
     return count, parts
 
@@ -57,17 +58,15 @@ async def _parts(
         asked, mails, made.derived[:], strict=True
     ):
         await call.step.give_way()
-        by_shard: dict[Replica, list[pb.RecipientResult]] = {}
-        for result in results:
-            by_shard.setdefault(next(leaders), []).append(result)
-        shard_commands = [next(commands) for _ in by_shard]
         try:
             derived, thread_keys = content.finished(begun if begun.derived else None, raw)
         except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
-            # A parser bug must fail only this message: the others may be from other callers.
-            refuse(results, to_error(error, "DeliverMessages"))
-            continue
-        for (replica, own), command in zip(by_shard.items(), shard_commands, strict=True):
+            raise to_error(error, "parsing a delivered message") from None
+        by_shard: dict[Replica, list[pb.RecipientResult]] = {}
+        for result in results:
+            by_shard.setdefault(next(leaders), []).append(result)
+        for replica, own in by_shard.items():
+            command = next(commands)
             deliver = command.deliver
             deliver.derived = derived
             deliver.thread_keys.extend(thread_keys)
@@ -81,7 +80,10 @@ async def _opened(checked: NativeChecked, call: Call) -> list[content.Opened]:
     mails = []
     for given in zip(*columns, strict=True):
         await call.step.give_way()
-        mails.append(content.opened(given, dictionary))
+        try:
+            mails.append(content.opened(given, dictionary))
+        except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
+            raise to_error(error, "verifying a delivered message") from None
     return mails
 
 

@@ -96,9 +96,8 @@ inline StoredMessage store(AccountChange& account, MessageRecord message,
   vector<StoredMembership> stored_memberships;
   for (MailboxRecord* mailbox : mailboxes) {
     MembershipRecord membership = memberships::join(account, *mailbox, message, deleted);
-    stored_memberships.push_back(
-        {membership.mailbox, mailbox->uid_validity, membership.uid, deleted, membership.saved_ms,
-            membership.modseq});
+    stored_memberships.push_back({membership.mailbox, mailbox->uid_validity, membership.uid,
+                                  deleted, membership.saved_ms, membership.modseq});
   }
   account.txn.put(keys::message_record(account.prefix, message.message), message);
   account.txn.put_bytes(keys::thread_member(account.prefix, message.thread, message.message), "");

@@ -35,8 +35,8 @@ inline ChangeOutcome modify_keywords(AccountChange& account, const ModifyKeyword
     if (keywords_differ) memberships::set_keywords(account, message, after);
     if (deleted_differs) memberships::set_deleted(account, message, *membership, *action.deleted);
     if (keywords_differ || deleted_differs) account.record_message_updated(message);
-    outcome.changed.push_back({message.message, modseq, uid, after, membership &&
-        membership->deleted});
+    outcome.changed.push_back(
+        {message.message, modseq, uid, after, membership && membership->deleted});
   }
   return outcome;
 }

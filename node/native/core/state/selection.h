@@ -64,8 +64,8 @@ inline Selected select(AccountChange& account, const Selection& request) {
   require(!account.record.doomed_mailboxes);
   require(request.messages.size() <= (request.uids ? 0 : MESSAGES_PER_COMMAND_MAX));
   if (request.uids) return by_uid(account, *request.uids);
-  require(std::set(request.messages.begin(),
-      request.messages.end()).size() == request.messages.size());
+  std::set distinct(request.messages.begin(), request.messages.end());
+  require(distinct.size() == request.messages.size());
   Selected selected;
   for (uint64_t number : request.messages)
     if (!add(account, number, selected)) selected.not_found.push_back(number);
