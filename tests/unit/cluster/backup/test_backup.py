@@ -1,4 +1,4 @@
-"""What lies in a backup store: found damaged, counted, pruned, replayed."""
+"""Tests of the backup store: damage detection, verification, pruning and log replay."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ KINDS = ("backups", "log", "head", "state", "bodies")
 
 @pytest.fixture
 def store(tmp_path: Path) -> Folder:
-    """An empty one."""
+    """Return an empty backup store."""
     return Folder(tmp_path / "store", create=True)
 
 
 @pytest.fixture
 def shard(tmp_path: Path) -> Iterator[BackedUpShard]:
-    """With the account alice."""
+    """Yield a shard that contains the account alice."""
     made = BackedUpShard(tmp_path / "engine")
     made.create("alice")
     yield made
@@ -60,12 +60,12 @@ def shard(tmp_path: Path) -> Iterator[BackedUpShard]:
 
 
 def mail(number: int) -> bytes:
-    """One that no other is like."""
+    """Return a unique message whose subject is `number`."""
     return b"Subject: %d\r\n\r\n" % number + random.Random(number).randbytes(2_000)
 
 
 def filled(shard: BackedUpShard, store: Folder) -> None:
-    """Two backups, the second on the first, and a log from the first on."""
+    """Store a full backup, an incremental backup, and the log between them."""
     for number in range(10):
         shard.deliver("alice", mail(number), number)
     first = shard.backup(store, "b-1")
@@ -77,7 +77,7 @@ def filled(shard: BackedUpShard, store: Folder) -> None:
 
 
 def subjects(store: Folder, at_ms: int | None, scratch: Path) -> list[int]:
-    """Of alice's mail at a time."""
+    """Restore the shard to a time and return the subjects of alice's messages."""
     when = None if at_ms is None else START_MS + at_ms
     with shard_at(store, CLUSTER, GROUP, when, folder=scratch) as then:
         was = account_at(then, "alice")
@@ -89,8 +89,8 @@ def subjects(store: Folder, at_ms: int | None, scratch: Path) -> list[int]:
 # ---- files ---------------------------------------------------------------------------------------
 
 
-def test_every_bit_of_a_sealed_file_is_proven() -> None:
-    """Header included: another case, kind or length is as wrong as other data."""
+def test_any_flipped_bit_in_a_backup_file_is_detected() -> None:
+    """A backup file is rejected if any bit of its header or data changes, or if it is truncated."""
     sealed = seal(Kind.STATE, b"rows")
     assert unseal(Kind.STATE, "it", sealed) == b"rows"
     for at in range(len(sealed) * 8):
@@ -104,15 +104,15 @@ def test_every_bit_of_a_sealed_file_is_proven() -> None:
         unseal(Kind.BODIES, "it", sealed)
 
 
-def test_a_newer_format_is_told_apart_from_damage() -> None:
-    """What to do about it is another thing."""
+def test_a_newer_format_is_distinguished_from_damage() -> None:
+    """A file in a newer format raises NewerBackupError, because its remedy differs from damage."""
     sealed = seal(Kind.HEAD, b"{}").replace(b"mailraft-backup 1 ", b"mailraft-backup 2 ")
     with pytest.raises(NewerBackupError):
         unseal(Kind.HEAD, "it", sealed)
 
 
-def test_a_folder_holds_whole_files_only(store: Folder, tmp_path: Path) -> None:
-    """What is being written is not listed, and a file that is replaced is never half of each."""
+def test_a_directory_store_lists_only_complete_files(store: Folder, tmp_path: Path) -> None:
+    """The store lists, replaces and deletes files, and never lists a partially written one."""
     store.put("a/b/one", b"1")
     store.put("a/two", b"22")
     (tmp_path / "store" / "a" / ".partial").write_bytes(b"half")
@@ -130,17 +130,17 @@ def test_a_folder_holds_whole_files_only(store: Folder, tmp_path: Path) -> None:
         Folder(tmp_path / "nowhere")
 
 
-def test_a_backup_is_for_its_owner_only(store: Folder, tmp_path: Path) -> None:
-    """There is mail in it."""
+def test_a_backup_is_readable_only_by_its_owner(store: Folder, tmp_path: Path) -> None:
+    """Other users cannot read a backup store, because it contains mail."""
     store.put("a/b/one", b"1")
     assert not readable_by_others(tmp_path / "store")
 
 
-def test_one_changes_a_store_at_a_time(store: Folder) -> None:
-    """A prune would remove what a backup is about to name."""
+def test_the_store_lock_is_exclusive(store: Folder) -> None:
+    """Only one process may modify a store, or a prune could delete chunks that a backup needs."""
     with store.lock():
         with pytest.raises(StoreBusyError), store.lock():
-            raise AssertionError("two hold it")
+            raise AssertionError("the lock was acquired twice")
         with pytest.raises(StoreBusyError):
             prune(store, CLUSTER, 1)
     with store.lock():
@@ -151,7 +151,7 @@ def test_one_changes_a_store_at_a_time(store: Folder) -> None:
 
 
 def test_verify_counts_what_was_backed_up(shard: BackedUpShard, store: Folder) -> None:
-    """Every row, body and entry is read."""
+    """Verification reads and counts every row, body and log entry."""
     filled(shard, store)
     found = verify(store, CLUSTER)
     assert found.problems == []
@@ -166,7 +166,7 @@ def test_verify_counts_what_was_backed_up(shard: BackedUpShard, store: Folder) -
 def test_verify_finds_a_flipped_bit(
     shard: BackedUpShard, store: Folder, tmp_path: Path, kind: str
 ) -> None:
-    """In each kind of file, anywhere; and a file that is cut, or gone."""
+    """Verification detects a flipped bit, a truncation or a missing chunk in each kind of file."""
     filled(shard, store)
     newest = backups(store, CLUSTER)[-1].shards[0]
     name = {
@@ -195,7 +195,7 @@ def test_verify_finds_a_flipped_bit(
 
 
 def test_verify_finds_a_body_that_no_chunk_holds(shard: BackedUpShard, store: Folder) -> None:
-    """A manifest that is whole, but does not name what its state needs."""
+    """Verification detects a valid manifest that omits a body chunk which its state needs."""
     filled(shard, store)
     newest = backups(store, CLUSTER)[-1]
     told = newest.encode().partition(b"\n")[2].decode()
@@ -211,7 +211,7 @@ def test_verify_finds_a_body_that_no_chunk_holds(shard: BackedUpShard, store: Fo
 def test_verify_compares_archived_bodies_with_what_was_delivered(
     shard: BackedUpShard, store: Folder
 ) -> None:
-    """A body that is whole, and is another one."""
+    """Verification detects an archived body that decodes correctly but has the wrong hash."""
     first = shard.backup(store, "b-1")
     shard.deliver("alice", mail(1), 1)
     [whole] = shard.entries[-1:]
@@ -219,7 +219,7 @@ def test_verify_compares_archived_bodies_with_what_was_delivered(
     entry = entry_to_wire(replace(whole, bodies=(bodies.pack(other),)))
     Archive(store, CLUSTER).add({GROUP: [entry]}, {GROUP: Reach(whole.index)})
     problems = verify(store, CLUSTER).problems
-    assert f"body {whole.index}-0 of the log has another sha256" in problems[0]
+    assert f"body {whole.index}-0 of the log has the wrong sha256" in problems[0]
     assert first.id not in problems[0]
 
 
@@ -229,7 +229,7 @@ def test_verify_compares_archived_bodies_with_what_was_delivered(
 def test_an_incremental_backup_stores_only_what_is_new(
     shard: BackedUpShard, store: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Bodies by their position, state by stretches of rows that did not change."""
+    """An incremental backup reuses the parent's bodies and its unchanged state chunks."""
     monkeypatch.setattr(chunks, "CHUNK_BYTES_MIN", 2_000)
     monkeypatch.setattr(chunks, "CUT_ONE_IN", 8)
     for number in range(200):
@@ -249,7 +249,7 @@ def test_an_incremental_backup_stores_only_what_is_new(
 def test_prune_keeps_what_a_kept_backup_needs(
     shard: BackedUpShard, store: Folder, tmp_path: Path
 ) -> None:
-    """Chunks are shared; the log is needed from the oldest kept backup on."""
+    """Pruning keeps shared chunks, and the log that follows the oldest remaining backup."""
     filled(shard, store)
     archive = Archive(store, CLUSTER)
     archive.open()
@@ -270,10 +270,10 @@ def test_prune_keeps_what_a_kept_backup_needs(
     assert prune(store, CLUSTER, 1).freed_bytes == 0
 
 
-def test_prune_removes_nothing_when_it_cannot_know(
+def test_prune_removes_nothing_if_a_manifest_is_damaged(
     shard: BackedUpShard, store: Folder, tmp_path: Path
 ) -> None:
-    """A manifest that cannot be read may need any chunk."""
+    """Pruning removes nothing if a manifest is unreadable, because it may need any chunk."""
     filled(shard, store)
     path = tmp_path / "store" / backups(store, CLUSTER)[1].name
     path.write_bytes(path.read_bytes()[:-1])
@@ -283,10 +283,12 @@ def test_prune_removes_nothing_when_it_cannot_know(
     assert list(store.list("")) == before
 
 
-def test_chunks_of_dead_bodies_are_not_taken_over(
+def test_chunks_of_deleted_bodies_are_not_reused(
     shard: BackedUpShard, store: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a store would keep expunged mail for ever."""
+    """A new backup drops chunks whose bodies were all deleted, so expunged mail is not kept
+    forever.
+    """
     monkeypatch.setattr(chunks, "CHUNK_BYTES_MAX", 4_000)
     for number in range(10):
         shard.deliver("alice", mail(number), number)
@@ -305,8 +307,8 @@ def test_chunks_of_dead_bodies_are_not_taken_over(
     assert verify(store, CLUSTER).problems == []
 
 
-def test_a_store_of_several_clusters_asks_which(store: Folder) -> None:
-    """Nobody restores the wrong one by leaving out an option."""
+def test_a_store_with_several_clusters_requires_a_cluster_id(store: Folder) -> None:
+    """If a store holds several clusters, omitting the cluster ID is an error that lists them."""
     with pytest.raises(BackupNotFoundError):
         only_cluster(store)
     store.put("clusters/a/head", b"")
@@ -323,7 +325,7 @@ def test_a_store_of_several_clusters_asks_which(store: Folder) -> None:
 def test_replay_gives_the_state_of_every_replica(
     shard: BackedUpShard, store: Folder, tmp_path: Path
 ) -> None:
-    """The same digest over all effects, from either backup, at every index that was archived."""
+    """Replaying from either backup yields the live replica's digest at every archived index."""
     filled(shard, store)
     for backup in ("b-1", "b-2"):
         with shard_at(store, CLUSTER, GROUP, None, backup=backup, folder=tmp_path) as then:
@@ -337,24 +339,27 @@ def test_replay_gives_the_state_of_every_replica(
         assert subjects(store, number, tmp_path) == list(range(number + 1))
 
 
-def test_a_time_that_is_not_covered_is_refused(
+def test_a_time_that_is_not_covered_is_rejected(
     shard: BackedUpShard, store: Folder, tmp_path: Path
 ) -> None:
-    """Before the first backup, or later than anything proves."""
+    """A restore is rejected for a time before the first backup or after the end of the archive."""
     filled(shard, store)
     with pytest.raises(NotArchivedError):
-        subjects(store, 8, tmp_path)  # before the first backup's clock
+        subjects(store, 8, tmp_path)  # Before the first backup's clock.
     assert subjects(store, 19, tmp_path) == list(range(20))
     with pytest.raises(NotArchivedError):
-        subjects(store, 20, tmp_path)  # nothing proves that no more came until then
+        # The archive does not show that it is complete up to this time.
+        subjects(store, 20, tmp_path)
     archive = Archive(store, CLUSTER)
     archive.open()
     archive.add({}, {GROUP: Reach(shard.index, START_MS + 20)})
     assert subjects(store, 20, tmp_path) == list(range(20))
 
 
-def test_a_time_within_an_entry(shard: BackedUpShard, store: Folder, tmp_path: Path) -> None:
-    """Commands that travelled in one entry have stamps of their own."""
+def test_a_restore_can_stop_within_a_log_entry(
+    shard: BackedUpShard, store: Folder, tmp_path: Path
+) -> None:
+    """A restore can stop between two commands of one entry, because each has its own timestamp."""
     first = shard.backup(store, "b-1")
     raw = mail(0)
     shard.do(*(delivery("alice", raw, number) for number in (5, 6, 7)), raw=raw)
@@ -363,10 +368,10 @@ def test_a_time_within_an_entry(shard: BackedUpShard, store: Folder, tmp_path: P
         assert len(subjects(store, at_ms, tmp_path)) == count
 
 
-def test_a_gap_ends_what_a_backup_before_it_can_tell(
+def test_a_gap_in_the_log_limits_the_restorable_times(
     shard: BackedUpShard, store: Folder, tmp_path: Path
 ) -> None:
-    """And a backup behind it goes on; never is what was missed passed over in silence."""
+    """Times after a gap in the log cannot be restored until a later backup covers them."""
     archive = Archive(store, CLUSTER)
     for number in range(3):
         shard.deliver("alice", mail(number), number)
@@ -375,7 +380,7 @@ def test_a_gap_ends_what_a_backup_before_it_can_tell(
     for number in range(3, 9):
         shard.deliver("alice", mail(number), number)
     shard.archive(archive, base, base + 2, 4)
-    shard.archive(archive, base + 4, base + 6, 8)  # two entries are missing
+    shard.archive(archive, base + 4, base + 6, 8)  # Two entries are missing.
     assert [each.index for each in LogBehind(store, first, GROUP)] == [base + 1, base + 2]
     assert subjects(store, 3, tmp_path) == [0, 1, 2, 3]
     with pytest.raises(NotArchivedError):
@@ -384,10 +389,12 @@ def test_a_gap_ends_what_a_backup_before_it_can_tell(
     assert subjects(store, 8, tmp_path) == list(range(9))
 
 
-def test_the_archive_goes_on_where_a_crash_left_it(
+def test_the_archive_resumes_after_a_crash(
     shard: BackedUpShard, store: Folder, tmp_path: Path
 ) -> None:
-    """A segment without its head counts; the same entries twice are applied once."""
+    """A segment counts even if the head file was not updated, and duplicate entries are applied
+    once.
+    """
     filled(shard, store)
     head = store.get(f"clusters/{CLUSTER}/head")
     archive = Archive(store, CLUSTER)
@@ -404,7 +411,7 @@ def test_the_archive_goes_on_where_a_crash_left_it(
 
 
 def test_a_damaged_log_is_not_replayed(shard: BackedUpShard, store: Folder, tmp_path: Path) -> None:
-    """Not even its good part: what lies behind the damage is not known."""
+    """A restore fails if it would have to replay a damaged segment, rather than stopping early."""
     filled(shard, store)
     name = [name for name, _ in store.list(f"clusters/{CLUSTER}/log/")][5]
     path = tmp_path / "store" / name
@@ -415,8 +422,8 @@ def test_a_damaged_log_is_not_replayed(shard: BackedUpShard, store: Folder, tmp_
         subjects(store, 18, tmp_path)
 
 
-def test_an_election_between_two_backups_is_no_damage(shard: BackedUpShard, store: Folder) -> None:
-    """A leader's first entry is empty: replayed from the archive it counts as it did there."""
+def test_an_election_between_two_backups_is_not_damage(shard: BackedUpShard, store: Folder) -> None:
+    """Replaying a new leader's no-op entry yields the same digest as on the live replicas."""
     shard.deliver("alice", mail(1), 1)
     first = shard.backup(store, "b-1")
     after = shard.index

@@ -1,4 +1,4 @@
-"""`mailraft backup` where no cluster is needed: list, verify, prune; and what is refused."""
+"""Tests of the `mailraft backup` commands that need no cluster, and of their argument errors."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from mailraft.cluster.cli.backup.restore import time_ms
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Two backups and a segment."""
+    """Return the directory of a store with two backups and one log segment."""
     store = Folder(tmp_path / "store", create=True)
     shard = BackedUpShard(tmp_path / "engine")
     shard.create("alice")
@@ -34,12 +34,12 @@ def folder(tmp_path: Path) -> Path:
 
 
 def run(*arguments: str) -> Result:
-    """One command."""
+    """Run a CLI command in this process."""
     return CliRunner().invoke(app, arguments)
 
 
-def test_list_tells_backups_and_how_far_the_log_goes(folder: Path) -> None:
-    """As a table and as JSON."""
+def test_list_shows_backups_and_the_end_of_the_archive(folder: Path) -> None:
+    """`backup list` shows the backups and how far the log is archived, as a table and as JSON."""
     done = run("backup", "list", "--store", str(folder))
     lines = done.stdout.splitlines()
     assert [line.split()[0] for line in lines] == ["BACKUP", "b-1", "b-2", "archived"]
@@ -50,7 +50,7 @@ def test_list_tells_backups_and_how_far_the_log_goes(folder: Path) -> None:
 
 
 def test_verify_exits_with_1_for_damage(folder: Path) -> None:
-    """What is wrong stands on standard error, one line each."""
+    """`backup verify` prints each problem on standard error and exits with status 1."""
     done = run("backup", "verify", "--store", str(folder))
     assert (done.exit_code, done.stdout[:24]) == (0, "OK backups=2 shards=2 ro")
     chunk = next(path for path in (folder / "chunks").rglob("*") if path.is_file())
@@ -63,8 +63,8 @@ def test_verify_exits_with_1_for_damage(folder: Path) -> None:
     assert run("backup", "verify", "b-3", "--store", str(folder)).exit_code != 0
 
 
-def test_prune_tells_before_it_does(folder: Path) -> None:
-    """--dry-run changes nothing."""
+def test_prune_supports_a_dry_run(folder: Path) -> None:
+    """`backup prune --dry-run` reports what would be removed and changes nothing."""
     before = sorted(folder.rglob("*"))
     done = run("backup", "prune", "--keep", "1", "--dry-run", "--store", str(folder))
     assert done.stdout.startswith("dry run: removed backups=1 ")
@@ -75,7 +75,7 @@ def test_prune_tells_before_it_does(folder: Path) -> None:
 
 
 def test_a_wrong_store_or_time_is_a_usage_error(tmp_path: Path) -> None:
-    """Exit status 2, and a hint."""
+    """An invalid --store or --at exits with status 2 and a hint."""
     done = run("backup", "list", "--store", str(tmp_path / "nowhere"))
     assert (done.exit_code, "NO_BACKUP_STORE" in done.stderr) == (2, True)
     done = run("restore", "account", "alice", "--at", "yesterday", "--store", str(tmp_path))
@@ -83,14 +83,16 @@ def test_a_wrong_store_or_time_is_a_usage_error(tmp_path: Path) -> None:
 
 
 def test_a_time_without_a_zone_is_utc() -> None:
-    """As `backup list` prints it."""
+    """A time without a zone is parsed as UTC, the zone in which `backup list` prints times."""
     assert time_ms("2027-01-15T08:00:00Z") == START_MS
     assert time_ms("2027-01-15T08:00:00") == START_MS
     assert time_ms("2027-01-15T09:00:00.001+01:00") == START_MS + 1
 
 
-def test_the_settings_of_a_cluster_come_from_the_backup_that_serves(folder: Path) -> None:
-    """The newest before that time, or the one that is named; of a later release what is known."""
+def test_cluster_settings_come_from_the_selected_backup(folder: Path) -> None:
+    """Settings come from the named backup or the newest before the time; unknown fields are
+    ignored.
+    """
     store = Folder(folder)
     base = backups(store, CLUSTER)[-1]
     wanted = {"replicasPerShard": 5, "undeleteWindowMs": "1000", "etag": "s7", "ofLater": True}

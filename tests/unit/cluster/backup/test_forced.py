@@ -1,5 +1,7 @@
-"""Backups and the archive of a shard whose majority was lost: numbers are given again for other
-mail, and nothing of the one history ends up in the other.
+"""Tests of backups and log archiving across a forced recovery.
+
+The recovery reuses log positions for other mail, and data from one history must never appear in a
+restore of the other.
 """
 
 from __future__ import annotations
@@ -24,12 +26,12 @@ OLD, NEW = list(range(1, 9)), [1, 2, 3, 4, 5, *range(101, 109)]
 
 
 def mail(number: int) -> bytes:
-    """One that no other is like, in size too."""
+    """Return a message that is unique in both content and size."""
     return b"Subject: %d\r\n\r\n" % number + random.Random(number).randbytes(600 + number)
 
 
 class Lost:
-    """Eight mails, all archived; the replica that is forced has five of them, and gets others."""
+    """A forced recovery scenario: eight messages are archived, but the survivor has only five."""
 
     def __init__(self, folder: Path) -> None:
         self.store = Folder(folder / "store", create=True)
@@ -39,14 +41,14 @@ class Lost:
         self.now_ms = 0
 
     async def take(self) -> Manifest:
-        """A backup, on the one before."""
+        """Take an incremental backup on top of the previous one."""
         known = backups(self.store, CLUSTER)
         name = f"b-{len(known) + 1}"
         shard, parent = self.nodes.shard, known[-1] if known else None
         return shard.backup(self.store, name, parent, began_ms=self.now_ms)
 
     async def stream(self) -> Stream:
-        """That begins, or goes on."""
+        """Start a log archiver, which resumes if the store already has an archive."""
         told = self.taken
         stream = Stream(
             self.nodes,  # type: ignore[arg-type]  # as much of it as a stream asks
@@ -59,13 +61,13 @@ class Lost:
         return stream
 
     def deliver(self, *numbers: int) -> None:
-        """Each at the millisecond of its number."""
+        """Deliver the numbered messages, each at the millisecond that equals its number."""
         for number in numbers:
             self.nodes.shard.deliver("alice", mail(number), number)
             self.now_ms = self.nodes.now_ms = number
 
     def force(self) -> None:
-        """The replica that had five of eight mails goes on."""
+        """Force the replica that has only five of the eight messages to continue alone."""
         self.new.take(self.old.entries[:6])
         self.new.force()
         self.nodes.shard = self.new
@@ -73,7 +75,7 @@ class Lost:
 
 @pytest.fixture
 def lost(tmp_path: Path) -> Iterator[Lost]:
-    """Not yet: the test says when."""
+    """Yield the scenario before its forced recovery, which the test triggers."""
     made = Lost(tmp_path)
     yield made
     made.old.close()
@@ -81,7 +83,7 @@ def lost(tmp_path: Path) -> Iterator[Lost]:
 
 
 def subjects(store: Folder, scratch: Path, at_ms: int | None = None, backup: str = "") -> list[int]:
-    """Of alice's mail at a time, each proven by its sha256."""
+    """Restore the shard to a time and return the subjects of alice's hash-verified messages."""
     when = None if at_ms is None else START_MS + at_ms
     with shard_at(store, CLUSTER, GROUP, when, backup=backup, folder=scratch) as then:
         was = account_at(then, "alice")
@@ -90,9 +92,9 @@ def subjects(store: Folder, scratch: Path, at_ms: int | None = None, backup: str
         return [int(raw.split(b"\r\n")[0].split()[1]) for raw in raws]
 
 
-@pytest.mark.parametrize("stopped", [False, True], ids=["streaming", "stopped meanwhile"])
+@pytest.mark.parametrize("stopped", [False, True], ids=["streaming", "stopped during the recovery"])
 async def test_a_stream_keeps_both_histories(lost: Lost, tmp_path: Path, stopped: bool) -> None:
-    """A time before the loss gives the old one whole, a time after it the new one."""
+    """A time before the recovery restores the old history, and a time after it the new one."""
     lost.old.create("alice")
     lost.deliver(1, 2, 3)
     stream = await lost.stream()
@@ -125,9 +127,11 @@ async def test_a_stream_keeps_both_histories(lost: Lost, tmp_path: Path, stopped
     if stopped:
         with pytest.raises(NotArchivedError, match="recovered") as refused:
             subjects(lost.store, tmp_path, 101)
-        assert refused.value.hint == "it can be restored again from 2027-01-15T08:00:00.102Z on"
+        assert (
+            refused.value.hint == "the next time that can be restored is 2027-01-15T08:00:00.102Z"
+        )
     assert verify(lost.store, CLUSTER).problems == []
-    prune(lost.store, CLUSTER, 2)  # the older one of these has the index of a later mail
+    prune(lost.store, CLUSTER, 2)  # The older kept backup has an index that the new history reuses.
     if not stopped:
         assert subjects(lost.store, tmp_path, 101) == [*range(1, 6), 101]
     prune(lost.store, CLUSTER, 1)
@@ -135,8 +139,8 @@ async def test_a_stream_keeps_both_histories(lost: Lost, tmp_path: Path, stopped
     assert subjects(lost.store, tmp_path, 105) == [*range(1, 6), *range(101, 106)]
 
 
-def test_backups_of_the_same_time_are_in_the_order_of_the_log(lost: Lost, tmp_path: Path) -> None:
-    """Whatever their ids are, which have chance in them."""
+def test_backups_with_equal_times_are_ordered_by_log_position(lost: Lost, tmp_path: Path) -> None:
+    """Backups with the same start time are ordered by log position, not by their random IDs."""
     lost.old.create("alice")
     lost.deliver(*OLD)
     lost.old.backup(lost.store, "b-z", began_ms=100)
@@ -145,10 +149,12 @@ def test_backups_of_the_same_time_are_in_the_order_of_the_log(lost: Lost, tmp_pa
     assert subjects(lost.store, tmp_path) == NEW[:5]
 
 
-async def test_an_incremental_backup_takes_over_no_body_of_another_history(
+async def test_an_incremental_backup_reuses_no_body_of_another_history(
     lost: Lost, tmp_path: Path
 ) -> None:
-    """The same positions hold other mail. The next one is incremental again."""
+    """The first backup after a forced recovery reads all bodies, and the next is incremental
+    again.
+    """
     lost.old.create("alice")
     lost.deliver(*OLD)
     await lost.take()

@@ -1,4 +1,4 @@
-"""Backup and restore on three real nodes in this process: what was recorded is what comes back."""
+"""End-to-end tests of backup and restore on three real nodes in this process."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ Shown = dict[tuple[str, ...], list[tuple[str, tuple[str, ...], int, bool]]]
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    """Three nodes with one shard."""
+    """Yield three running nodes with one shard."""
     running = Cluster(tmp_path / "nodes")
     for number in (1, 2, 3):
         await running.start(number)
@@ -47,26 +47,26 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 @pytest.fixture
 async def mail(cluster: Cluster) -> AsyncIterator[AsyncClient]:
-    """A client of them."""
+    """Yield a client of the cluster."""
     async with cluster.client() as client:
         yield client
 
 
 @pytest.fixture
 async def nodes(cluster: Cluster) -> AsyncIterator[Nodes]:
-    """What a backup asks."""
+    """Yield the backup client for the cluster's nodes."""
     async with Nodes(cluster.map, Insecure()) as asked:
         yield asked
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> Folder:
-    """Where backups go."""
+    """Return an empty backup store."""
     return Folder(tmp_path / "store", create=True)
 
 
 async def shown(mail: AsyncClient, account: str) -> Shown:
-    """Mailboxes by their paths, and of each message what restoring promises: in UID order."""
+    """Return, by mailbox path and in UID order, the message properties that a restore preserves."""
     boxes = {each.id: each for each in await mail.list_mailboxes(account)}
     found: Shown = {}
     for box in boxes.values():
@@ -86,12 +86,12 @@ async def shown(mail: AsyncClient, account: str) -> Shown:
 
 
 def in_any_order(found: Shown) -> Shown:
-    """Of the messages of a mailbox."""
+    """Sort the messages of each mailbox, so that comparisons ignore their order."""
     return {path: sorted(rows) for path, rows in found.items()}
 
 
 def stream_of(nodes: Nodes, store: Folder, taken: list[str]) -> Stream:
-    """Told why it takes backups."""
+    """Create a log archiver that appends the reason for each backup to `reasons`."""
 
     async def take() -> Manifest:
         return await create(nodes, store)
@@ -100,15 +100,17 @@ def stream_of(nodes: Nodes, store: Folder, taken: list[str]) -> Stream:
 
 
 async def archived(stream: Stream) -> None:
-    """Everything that was acknowledged before."""
+    """Archive every write that has been acknowledged so far."""
     await stream.step()
     stream.finish()
 
 
-async def test_a_cluster_comes_back_in_another(
+async def test_a_cluster_is_restored_into_another(
     cluster: Cluster, mail: AsyncClient, nodes: Nodes, store: Folder, tmp_path: Path
 ) -> None:
-    """All that was acknowledged before the last poll. Old states are too old, UIDVALIDITYs new."""
+    """A cluster restore recovers all archived writes, invalidates old states and raises
+    UIDVALIDITY.
+    """
     for name in ("alice", "bob"):
         await mail.create_account(name, attributes={"who": name})
     await mail.deliver(b"Subject: 0\r\n\r\n", to=["alice", "bob"])
@@ -149,8 +151,8 @@ async def test_a_cluster_comes_back_in_another(
         await restore_cluster(store, cluster.map.cluster_id, Target(mail, nodes))
 
 
-async def test_a_compacted_log_is_a_gap_and_a_new_backup(tmp_path: Path, store: Folder) -> None:
-    """Nothing is passed over: a backup takes the place of what was not archived."""
+async def test_a_compacted_log_triggers_a_new_backup(tmp_path: Path, store: Folder) -> None:
+    """If the log is compacted before it is archived, a new base backup covers the gap."""
     limits = CompactionLimits(entries_max=40)
     running = Cluster(tmp_path / "nodes", Settings(compaction=limits))
     for number in (1, 2, 3):
@@ -166,7 +168,7 @@ async def test_a_compacted_log_is_a_gap_and_a_new_backup(tmp_path: Path, store: 
             for number in range(120):
                 await mail.deliver(b"Subject: %d\r\n\r\n" % number, to=["alice"])
             await stream.step()
-            assert taken == ["the archive begins", GAP]
+            assert taken == ["initial backup", GAP]
             await mail.deliver(b"Subject: last\r\n\r\n", to=["alice"])
             await archived(stream)
             with shard_at(store, running.map.cluster_id, SHARD, None) as then:
@@ -179,10 +181,12 @@ async def test_a_compacted_log_is_a_gap_and_a_new_backup(tmp_path: Path, store: 
             await running.stop(number)
 
 
-async def test_an_account_comes_back_as_it_was(
+async def test_an_account_is_restored_to_its_earlier_state(
     cluster: Cluster, mail: AsyncClient, nodes: Nodes, store: Folder
 ) -> None:
-    """In place and into another account: mailboxes, contents, keywords and Deleted marks."""
+    """Restoring in place or into another account recovers mailboxes, messages, keywords and
+    flags.
+    """
     await mail.create_account("alice", max_bytes=10_000_000)
     for number in range(20):
         await mail.deliver(b"Subject: %d\r\n\r\n%s" % (number, b"x" * 100), to=["alice"])
@@ -228,7 +232,7 @@ async def test_an_account_comes_back_as_it_was(
     assert (await mail.get_account("alice")).highest_modseq > before.highest_modseq
     again = await restore_account(store, cluster.map.cluster_id, target, "alice", at_ms=at_ms)
     assert (again.appended, again.changed, again.expunged, again.mailboxes) == (0, 0, 0, 0)
-    assert taken == ["the archive begins"]
+    assert taken == ["initial backup"]
     assert verify(store, cluster.map.cluster_id).problems == []
     assert SHARD in nodes.groups
     later = time.time_ns() // 1_000_000 + 60_000

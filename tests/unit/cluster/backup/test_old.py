@@ -1,5 +1,7 @@
-"""Stores that earlier releases wrote (tests/data/backups) are read; where a shard was forced under
-0.3.0, what is right in them is restored, and the rest is refused.
+"""Tests that backup stores written by earlier releases (tests/data/backups) can be restored.
+
+If a shard had a forced recovery under 0.3.0, the consistent data is restored and the rest is
+rejected.
 """
 
 from __future__ import annotations
@@ -25,13 +27,13 @@ NEW = list(range(101, 109))
 
 
 def opened(name: str, folder: Path) -> Folder:
-    """A copy of a store."""
+    """Open a temporary copy of one of the recorded stores."""
     shutil.copytree(STORES / name, folder / "store")
     return Folder(folder / "store")
 
 
 def subjects(store: Folder, scratch: Path, at_ms: int | None = None, backup: str = "") -> list[int]:
-    """Of alice's mail; 0 for one whose body is refused."""
+    """Return the subjects of alice's restored messages, with 0 for each damaged body."""
     when = None if at_ms is None else START_MS + at_ms
     found = []
     with shard_at(store, CLUSTER, GROUP, when, backup=backup, folder=scratch) as then:
@@ -47,7 +49,7 @@ def subjects(store: Folder, scratch: Path, at_ms: int | None = None, backup: str
 
 @pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
 def test_a_store_of_an_earlier_release_is_read(version: str, tmp_path: Path) -> None:
-    """Every backup, and the log behind each."""
+    """Every backup of an earlier release can be restored, as can the log that follows it."""
     store = opened(f"{version}/plain", tmp_path)
     assert verify(store, CLUSTER, folder=tmp_path).problems == []
     everything = [*range(1, 9), *NEW]
@@ -58,27 +60,32 @@ def test_a_store_of_an_earlier_release_is_read(version: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(("name", "kept"), [("forced", 5), ("forced-one", 7)])
-def test_two_histories_in_one_store_are_told_apart(name: str, kept: int, tmp_path: Path) -> None:
-    """Up to the loss all is right. Then what the next backup has, but for bodies of lost mail."""
+def test_two_histories_in_one_store_are_kept_apart(name: str, kept: int, tmp_path: Path) -> None:
+    """Times up to the recovery restore correctly.
+
+    Later ones need the next backup, and never yield the body of a lost message.
+    """
     store = opened(f"0.3.0/{name}", tmp_path)
     for at_ms in (3, 6, 8):
         assert subjects(store, tmp_path, at_ms) == list(range(1, at_ms + 1))
     assert subjects(store, tmp_path, backup="b-2") == list(range(1, 9))
     with pytest.raises(NotArchivedError, match="another history") as refused:
         subjects(store, tmp_path, 103)
-    assert refused.value.hint == "it can be restored again from 2027-01-15T08:00:00.105Z on"
+    assert refused.value.hint == "the next time that can be restored is 2027-01-15T08:00:00.105Z"
     later = subjects(store, tmp_path, 107)
     assert len(later) == kept + 7
     assert set(later) <= {0, *range(1, kept + 1), *NEW}
     problems = verify(store, CLUSTER, folder=tmp_path).problems
-    mixed = [each for each in problems if "went on in another history" in each]
+    mixed = [each for each in problems if "continued in another history" in each]
     assert [each.split()[0] for each in mixed] == ["b-2"]
     assert "times up to 2027-01-15T08:00:00.008Z can be restored" in mixed[0]
     assert ("b-3 shard 1: " in "".join(problems)) == (0 in later)
 
 
-async def test_a_stream_goes_on_in_such_a_store_with_a_whole_backup(tmp_path: Path) -> None:
-    """Nothing tells which history the last segment is of; the shard says that it was forced."""
+async def test_archiving_resumes_in_an_old_store_with_a_full_backup(tmp_path: Path) -> None:
+    """If an old segment records no history and the shard was recovered, archiving takes a new
+    backup.
+    """
     store = opened("0.3.0/forced", tmp_path)
     shard = BackedUpShard(tmp_path / "shard")
     shard.create("alice")

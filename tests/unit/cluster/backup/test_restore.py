@@ -1,4 +1,4 @@
-"""Accounts that are brought back while they are used: nothing is lost, nothing is there twice."""
+"""Tests that restoring an account while it is in use neither loses nor duplicates messages."""
 
 from __future__ import annotations
 
@@ -38,21 +38,21 @@ Shown = dict[str, list[int]]
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    """Three nodes with one shard."""
+    """Yield three running nodes with one shard."""
     async with all_up(tmp_path / "nodes") as running:
         yield running
 
 
 @pytest.fixture
 async def target(cluster: Cluster) -> AsyncIterator[Target]:
-    """Where accounts are written."""
+    """Yield the cluster as the target of a restore."""
     async with cluster.client() as client, Nodes(cluster.map, Insecure()) as nodes:
         yield Target(client, nodes)
 
 
 @pytest.fixture
 def shard(tmp_path: Path) -> Iterator[BackedUpShard]:
-    """That is backed up."""
+    """Yield the shard that the tests back up."""
     made = BackedUpShard(tmp_path / "shard")
     yield made
     made.close()
@@ -60,22 +60,25 @@ def shard(tmp_path: Path) -> Iterator[BackedUpShard]:
 
 @pytest.fixture
 def store(tmp_path: Path) -> Folder:
-    """An empty one."""
+    """Return an empty backup store."""
     return Folder(tmp_path / "store", create=True)
 
 
 def mail(number: int) -> bytes:
-    """All of one size: only the bytes tell them apart."""
+    """Return a numbered message.
+
+    All have the same size, so only their content distinguishes them.
+    """
     return b"Subject: %04d\r\n\r\nmail\r\n" % number
 
 
 def at(ms: int) -> dt.datetime:
-    """Milliseconds since START_MS."""
+    """Return the time that is `ms` milliseconds after START_MS."""
     return dt.datetime.fromtimestamp((START_MS + ms) / 1000, dt.UTC)
 
 
 async def shown(client: AsyncClient, account: str) -> Shown:
-    """Numbers of mails by mailbox, sorted; a mailbox below another as a/b."""
+    """Return the sorted message numbers of each mailbox, keyed by its path such as a/b."""
     boxes = {each.id: each for each in await client.list_mailboxes(account)}
     found = {}
     for box in boxes.values():
@@ -94,7 +97,7 @@ async def shown(client: AsyncClient, account: str) -> Shown:
 
 @contextmanager
 def backed_up(shard: BackedUpShard, store: Folder, folder: Path) -> Iterator[AccountAt]:
-    """Alice as a backup has her."""
+    """Back up the shard and yield the snapshot of alice's account from that backup."""
     shard.backup(store, "b-1")
     with shard_at(store, CLUSTER, GROUP, None, folder=folder) as then:
         was = account_at(then, "alice")
@@ -103,7 +106,10 @@ def backed_up(shard: BackedUpShard, store: Folder, folder: Path) -> Iterator[Acc
 
 
 async def in_place(target: Target, was: AccountAt, *, keep: bool, told: bool = True) -> Written:
-    """As restore_account does where the account lives on. told: nodes know what is in it."""
+    """Restore alice in place.
+
+    If `reports_hashes` is false, simulate nodes that cannot report hashes.
+    """
 
     async def ask() -> Any:
         return await target.nodes.contents(SHARD, "alice") if told else None
@@ -113,11 +119,13 @@ async def in_place(target: Target, was: AccountAt, *, keep: bool, told: bool = T
     return await AccountWriter(target.client, was, "alice", manner, contents).write()
 
 
-@pytest.mark.parametrize("told", [True, False], ids=["told by nodes", "nodes of 0.3.0"])
-async def test_lost_mail_comes_back_though_its_numbers_were_given_again(
+@pytest.mark.parametrize("told", [True, False], ids=["hashes from nodes", "nodes of 0.3.0"])
+async def test_lost_messages_are_restored_although_their_numbers_were_reused(
     target: Target, shard: BackedUpShard, store: Folder, tmp_path: Path, told: bool
 ) -> None:
-    """After a forced recovery; the mail that has them now keeps its keywords and its place."""
+    """Messages lost in a forced recovery are restored, and those that reuse their numbers are
+    unchanged.
+    """
     client = target.client
     shard.create("alice")
     for number in range(1, 9):
@@ -126,7 +134,7 @@ async def test_lost_mail_comes_back_though_its_numbers_were_given_again(
     flag.messages.messages.extend([6, 7])
     shard.do(command_pb2.Command(time_ms=START_MS + 9, modify_keywords=flag))
     await client.create_account("alice")
-    # The first of the new ones has the time of the lost one too.
+    # The first new message also has the same date as the lost one.
     times = {1: 1, 2: 2, 3: 3, 4: 4, 5: 5, 101: 6, 102: 102}
     made = [NewMessage(mail(number), (), at(ms)) for number, ms in times.items()]
     ids = [each.message_id for each in await client.append("alice", made)]
@@ -142,10 +150,10 @@ async def test_lost_mail_comes_back_though_its_numbers_were_given_again(
         assert await shown(client, "alice") == {"INBOX": list(range(1, 9))}
 
 
-async def test_what_a_recovery_lost_comes_back_and_nothing_else_changes(
+async def test_before_recovery_restores_only_what_was_lost(
     target: Target, shard: BackedUpShard, store: Folder
 ) -> None:
-    """Of a message that is there, the later change counts; what was deleted since stays deleted."""
+    """With --before-recovery, later changes to existing messages and later expunges are kept."""
     client = target.client
     await client.create_account("alice")
     born_ms = (await client.get_account("alice")).created_time_ms - START_MS
@@ -154,7 +162,8 @@ async def test_what_a_recovery_lost_comes_back_and_nothing_else_changes(
         shard.deliver("alice", mail(number), born_ms + number)
     flag = command_pb2.ModifyKeywords(account_id="alice", add=["$flagged"])
     flag.messages.messages.extend([1, 2])
-    shard.do(command_pb2.Command(time_ms=START_MS + born_ms + 9, modify_keywords=flag))  # lost
+    # The recovery loses this change.
+    shard.do(command_pb2.Command(time_ms=START_MS + born_ms + 9, modify_keywords=flag))
     shard.backup(store, "b-1")
     made = [NewMessage(mail(number), (), at(born_ms + number)) for number in range(1, 6)]
     ids = [each.message_id for each in await client.append("alice", made)]
@@ -167,7 +176,7 @@ async def test_what_a_recovery_lost_comes_back_and_nothing_else_changes(
         return await restore_account(store, CLUSTER, target, "alice", before_recovery=True)
 
     target.nodes.map.cluster_id = CLUSTER
-    with pytest.raises(ClusterError, match="was never recovered"):
+    with pytest.raises(ClusterError, match="never had a forced recovery"):
         await bring_back()
     target.nodes.map.shards[0].configuration_version = FORCED_VERSION
     done = await bring_back()
@@ -177,9 +186,11 @@ async def test_what_a_recovery_lost_comes_back_and_nothing_else_changes(
     assert flagged == [[], ["$flagged"]]
 
 
-async def test_keep_new_keeps_all_that_came_later(target: Target, store: Folder) -> None:
-    """An import has old dates. Mailboxes keep the names, places and roles that they have now; where
-    an old one wants one of them, it gets another name, or no role, and that is told.
+async def test_keep_new_keeps_later_messages_and_mailboxes(target: Target, store: Folder) -> None:
+    """--keep-new keeps later messages, even imports with old dates, and the current mailboxes.
+
+    A restored mailbox whose name or role is in use gets another name or no role, and this is
+    reported.
     """
     client, cluster_id = target.client, target.map.cluster_id
     await client.create_account("alice")
@@ -194,7 +205,7 @@ async def test_keep_new_keeps_all_that_came_later(target: Target, store: Folder)
     await client.delete_mailbox("alice", archive.id, force=True)
     await client.delete_mailbox("alice", below.id, force=True)
     await client.delete_mailbox("alice", work.id, force=True)
-    await client.update_mailbox("alice", plans.id, name="work")  # its old name is free
+    await client.update_mailbox("alice", plans.id, name="work")  # This frees the name "plans".
     papers = await client.create_mailbox("alice", "papers", role=MailboxRole.ARCHIVE)
     newer = await client.create_mailbox("alice", "below")
     await client.append("alice", [NewMessage(mail(60), (), at(-86_400_000))], papers.id)
@@ -215,8 +226,8 @@ async def test_keep_new_keeps_all_that_came_later(target: Target, store: Folder)
         assert await shown(client, "alice") == restored
         if appended:
             assert done.notes == [
-                "'archive' came back without its role archive: 'papers' has it",
-                "'work' came back as 'work (restored)': the name is taken",
+                "'archive' was restored without its role archive: 'papers' has it",
+                "'work' was restored as 'work (restored)': the name is in use",
             ]
     roles = {each.name: each.role for each in await client.list_mailboxes("alice")}
     assert roles["papers"] == int(MailboxRole.ARCHIVE)
@@ -224,11 +235,13 @@ async def test_keep_new_keeps_all_that_came_later(target: Target, store: Folder)
 
 
 class Broken(Exception):
-    """The restore was ended there."""
+    """The injected failure that interrupts a restore."""
 
 
 class Breaking:
-    """A client that ends the restore at a random call: before it is sent, or once it was done."""
+    """A client that interrupts the restore at a random call, either before or after it takes
+    effect.
+    """
 
     def __init__(self, client: AsyncClient, chance: random.Random) -> None:
         self._client, self._chance, self._left = client, chance, chance.randrange(1, 14)
@@ -253,7 +266,9 @@ class Breaking:
 
 
 def fill(shard: BackedUpShard, accounts: list[str]) -> Shown:
-    """Each account alike: mail in the INBOX, in another mailbox, and in both."""
+    """Give each account the same messages: some in the INBOX, some in another mailbox, some in
+    both.
+    """
     for account in accounts:
         shard.create(account)
         box = command_pb2.CreateMailbox(account_id=account, name="work", subscribed=True)
@@ -273,7 +288,7 @@ def fill(shard: BackedUpShard, accounts: list[str]) -> Shown:
 async def until_done(
     target: Target, chance: random.Random, restore: Callable[[Target], Awaitable[object]]
 ) -> AsyncIterator[int]:
-    """Run it until it ends by itself; yields after each break."""
+    """Repeat a restore with random interruptions until it completes, yielding after each one."""
     for number in range(100):
         breaking = Breaking(target.client, chance)
         try:
@@ -282,14 +297,16 @@ async def until_done(
             yield number
         else:
             return
-    raise AssertionError("it never ended")
+    raise AssertionError("the restore never completed")
 
 
-async def test_a_restore_that_breaks_off_anywhere_goes_on(
+async def test_an_interrupted_restore_resumes(
     target: Target, shard: BackedUpShard, store: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Clients deliver and change mail in between: that stays, all else comes back once."""
-    monkeypatch.setattr(account_writer, "APPEND_MESSAGES_MAX", 2)  # more places to break off
+    """An interrupted restore recovers each message once, and keeps changes made between
+    attempts.
+    """
+    monkeypatch.setattr(account_writer, "APPEND_MESSAGES_MAX", 2)  # More calls to interrupt.
     client, chance = target.client, random.Random(SEED)
     accounts = [f"user-{number}" for number in range(3)]
     wanted = fill(shard, accounts)
@@ -325,7 +342,7 @@ async def test_a_restore_that_breaks_off_anywhere_goes_on(
 
 
 async def there(client: AsyncClient, accounts: list[str]) -> list[str]:
-    """Accounts that a restore has made so far."""
+    """Return the accounts that the restore has created so far."""
     found = []
     for account in accounts:
         with suppress(errors.AccountNotFoundError):
@@ -335,7 +352,7 @@ async def there(client: AsyncClient, accounts: list[str]) -> list[str]:
 
 
 async def one_of(client: AsyncClient, account: str) -> tuple[int, str] | None:
-    """A mail that was restored into the INBOX."""
+    """Return the number and ID of a message that was restored into the INBOX, if there is one."""
     async for each in client.iter_messages(account):
         number = int((await client.fetch_body(account, each.id)).split()[1])
         if number < 1_000:
@@ -343,10 +360,10 @@ async def one_of(client: AsyncClient, account: str) -> tuple[int, str] | None:
     return None
 
 
-async def test_into_another_account_what_is_there_stays(
+async def test_restoring_into_another_account_keeps_its_messages(
     target: Target, shard: BackedUpShard, store: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also when it is run again after a break."""
+    """Restoring into another account keeps its messages, even across interrupted attempts."""
     monkeypatch.setattr(account_writer, "APPEND_MESSAGES_MAX", 2)
     client, chance = target.client, random.Random(SEED)
     wanted = fill(shard, ["alice"])
@@ -365,10 +382,12 @@ async def test_into_another_account_what_is_there_stays(
     assert await shown(client, "bob") == expected
 
 
-async def test_a_second_inbox_comes_back_beside_the_inbox(
+async def test_a_second_inbox_is_restored_under_another_name(
     target: Target, shard: BackedUpShard, store: Folder
 ) -> None:
-    """An older backup may have one; a cluster has no two mailboxes of that name."""
+    """A second mailbox named Inbox in an old backup is renamed, because it can no longer be
+    created.
+    """
     shard.create("alice")
     box = command_pb2.CreateMailbox(account_id="alice", name="Inbox")
     shard.do(command_pb2.Command(time_ms=START_MS, create_mailbox=box))
@@ -382,5 +401,5 @@ async def test_a_second_inbox_comes_back_beside_the_inbox(
         done = await restore_account(store, CLUSTER, target, "alice")
         assert await shown(target.client, "alice") == {"INBOX": [1], "Inbox (restored)": [1]}
         assert done.notes == [
-            "'Inbox' came back as 'Inbox (restored)': the INBOX has that name",
+            "'Inbox' was restored as 'Inbox (restored)': the INBOX has that name",
         ]

@@ -1,4 +1,4 @@
-"""Passwords and aliases come back with a cluster, and with an account that was deleted."""
+"""Tests that passwords and aliases are restored with a cluster or a deleted account."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
 from three_nodes import all_up
 
-HASH = "{SSHA}sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"  # of "geheim"
+HASH = "{SSHA}sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"  # The hash of "geheim".
 
 
 async def test_logins_are_restored(tmp_path: Path) -> None:
-    """But not over newer ones, and not into another account."""
+    """Passwords and aliases are restored, but never over newer ones or into another account."""
     store, shard = Folder(tmp_path / "store", create=True), BackedUpShard(tmp_path / "shard")
     shard.create("alice")
     for command in (

@@ -1,4 +1,4 @@
-"""What the admin service refuses before the meta group is asked to decide."""
+"""Tests of the checks that AdminService makes before it proposes a command to the meta group."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from mailraft.wire import errors
 
 
 class _Meta:
-    """A meta group with one node, that counts what it is asked to decide."""
+    """A fake meta group with one node, which counts the commands proposed to it."""
 
-    deadline_s = 1.0  # stands in for the call, too
+    deadline_s = 1.0  # This object also serves as the call context.
     decided = 0
 
     def __init__(self, state: cluster_pb2.NodeState.ValueType) -> None:
@@ -46,9 +46,9 @@ async def _undrain(meta: _Meta) -> None:
 
 
 class _Led:
-    """A controller that sees one shard, led by node 1, and that hands over when asked."""
+    """A fake controller that observes one shard led by node 1 and records leadership transfers."""
 
-    deadline_s = 1.0  # stands in for the meta group and the call, too
+    deadline_s = 1.0  # This object also serves as the meta group and the call context.
 
     def __init__(self) -> None:
         voters = [replica_id(number, 1) for number in (1, 2, 3)]
@@ -60,7 +60,7 @@ class _Led:
         self.asked: list[int] = []
 
     def check_leads(self) -> None:
-        """It does."""
+        """Accept the call, because this fake is always the leader."""
 
     def stub(self, _: int) -> _Led:
         return self
@@ -69,8 +69,8 @@ class _Led:
         self.asked.append(request.replica_id)
 
 
-async def test_a_transfer_names_only_who_was_named() -> None:
-    """Who is furthest ahead is for the shard's leader to say: the answer tells of no node 0."""
+async def test_a_transfer_reports_a_leader_only_if_one_was_requested() -> None:
+    """If the shard's leader chooses the transfer target, the response contains no leader hint."""
     led = _Led()
     admin = Admin(cast(MetaGroup, led), cast(Controller, led), cast(Jobs, None))
     named = admin_pb2.TransferLeadershipRequest(shard=1, to_replica_id=replica_id(2, 1))
@@ -82,8 +82,8 @@ async def test_a_transfer_names_only_who_was_named() -> None:
     assert led.asked == [replica_id(2, 1), 0]
 
 
-async def test_undrain_does_not_end_a_decommission() -> None:
-    """Its job would be cancelled by the way; a drained node is let lead again."""
+async def test_undrain_does_not_cancel_a_decommission() -> None:
+    """Undrain is rejected for a decommissioning node and accepted for a drained one."""
     leaving = _Meta(cluster_pb2.NODE_STATE_DECOMMISSIONING)
     with pytest.raises(errors.JobConflictError, match="decommissioned"):
         await _undrain(leaving)

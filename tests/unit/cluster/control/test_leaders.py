@@ -1,4 +1,4 @@
-"""Who should lead: nobody on a node that would keep callers waiting, or refuse them."""
+"""Tests that the controller moves leaderships away from nodes that would delay or reject calls."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ def _clock_off(report: control_pb2.ReportResponse) -> None:
 
 
 def _settled(trouble: Callable[[control_pb2.ReportResponse], None], *nodes: int) -> Observed:
-    """Node 1 leads everything, with followers that could take over; these nodes are in trouble."""
+    """Return an observation in which node 1 leads every group and the given nodes have the
+    problem.
+    """
     before = seen()
     for report in before.reports.values():
         for replica in report.replicas:
@@ -47,10 +49,12 @@ def _hand_overs(observed: Observed) -> list[HandOver]:
 
 
 @pytest.mark.parametrize("trouble", [_slow_disk, _full_disk, _clock_off])
-def test_a_node_in_trouble_hands_everything_over(
+def test_an_unhealthy_node_transfers_all_leaderships(
     trouble: Callable[[control_pb2.ReportResponse], None],
 ) -> None:
-    """All groups that it leads, the meta group among them, to nodes that are well."""
+    """An unhealthy node transfers every leadership, including the meta group's, to healthy
+    nodes.
+    """
     before = _settled(trouble, LEADS)
     made = _hand_overs(before)
     assert {each.group for each in made} == {group.id for group in before.groups}
@@ -58,15 +62,15 @@ def test_a_node_in_trouble_hands_everything_over(
 
 
 @pytest.mark.parametrize("trouble", [_slow_disk, _full_disk, _clock_off])
-def test_a_node_in_trouble_is_given_nothing(
+def test_an_unhealthy_node_receives_no_leadership(
     trouble: Callable[[control_pb2.ReportResponse], None],
 ) -> None:
-    """Leaders are spread over the others."""
+    """Leaderships are balanced only among the healthy nodes."""
     made = _hand_overs(_settled(trouble, 2))
     assert made
     assert all(each.to >> 32 == 3 for each in made)
 
 
-def test_where_all_are_slow_it_stays_as_it_is() -> None:
-    """A slow leader is better than none."""
+def test_leaders_stay_if_all_nodes_are_slow() -> None:
+    """No leadership moves if every node is slow, because a slow leader is better than none."""
     assert _hand_overs(_settled(_slow_disk, 1, 2, 3)) == []

@@ -1,4 +1,4 @@
-"""How new what the controller knows is, for who needs it no older than his call."""
+"""Tests that callers can obtain a controller observation that is newer than their call."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class _Maps:
 
 
 class _Meta:
-    """A meta group whose next read waits for `go`."""
+    """A fake meta group whose reads block until `go` is set."""
 
     term, leads = 1, True
 
@@ -35,7 +35,7 @@ class _Meta:
 
 
 class _Controller(Controller):
-    """Sees a cluster whose map has the epoch `epoch` now."""
+    """A controller that observes an empty cluster whose map has the epoch `epoch`."""
 
     epoch = 0
 
@@ -49,8 +49,8 @@ def _controller(meta: _Meta) -> _Controller:
     return _Controller(maps, group, Insecure(), now_s=time.monotonic)
 
 
-async def test_a_look_is_one_that_began_after_the_call() -> None:
-    """The one that is under way does not count: it may have asked before a node joined."""
+async def test_observe_waits_for_an_observation_that_starts_after_the_call() -> None:
+    """An observation in progress is not returned, because it may have missed a new node."""
     meta = _Meta()
     controller = _controller(meta)
     tick = asyncio.create_task(controller._tick())
@@ -69,8 +69,8 @@ async def test_a_look_is_one_that_began_after_the_call() -> None:
     assert seen.map.epoch == 7
 
 
-async def test_a_look_that_never_ends_is_given_up() -> None:
-    """Nothing old is told instead."""
+async def test_observe_times_out() -> None:
+    """On timeout the controller returns None instead of an outdated observation."""
     meta = _Meta()
     meta.go.set()
     controller = _controller(meta)

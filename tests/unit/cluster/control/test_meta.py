@@ -1,4 +1,4 @@
-"""The meta group's state machine: what it decides, what it refuses, and that it does so alike."""
+"""Tests of the meta group's state machine: bootstrap, request handling, nodes and shards."""
 
 from __future__ import annotations
 
@@ -31,11 +31,14 @@ from meta_driver import (
     request_id,
 )
 
-# ---- the first state
+# ---- bootstrap -----------------------------------------------------------------------------------
 
 
-def test_the_map_that_all_began_with_is_the_first_state_once() -> None:
-    """Nodes without a state, as release 0.1.0 wrote them, are active. A second changes nothing."""
+def test_the_initial_map_bootstraps_the_state_once() -> None:
+    """The bootstrap adopts the initial map and marks stateless 0.1.0 nodes active.
+
+    A second is a no-op.
+    """
     first = first_map()
     first.nodes[0].state = cluster_pb2.NODE_STATE_UNSPECIFIED
     meta = Meta(first)
@@ -48,8 +51,8 @@ def test_the_map_that_all_began_with_is_the_first_state_once() -> None:
     assert meta.views[0].rows == rows
 
 
-def test_before_that_nothing_is_decided() -> None:
-    """There is no cluster to change yet: the caller comes back."""
+def test_commands_before_the_bootstrap_are_rejected() -> None:
+    """Before the bootstrap, commands fail with the retryable error NO_LEADER."""
     meta = Meta()
     assert state.cluster_map(meta.views[0]) is None
     assert refused(meta.admit(node(1))) == "NO_LEADER"
@@ -66,15 +69,15 @@ def test_before_that_nothing_is_decided() -> None:
         ).SerializeToString(),
     ],
 )
-def test_what_a_later_version_wrote_stops_the_replica(payload: bytes) -> None:
-    """It never guesses."""
+def test_an_entry_from_a_later_version_stops_the_replica(payload: bytes) -> None:
+    """An unknown format or command raises UnknownFormatError instead of being guessed at."""
     with pytest.raises(UnknownFormatError):
         machine.MetaStateMachine().apply(DictView(), Entry(1, 1, EntryKind.COMMAND, payload))
 
 
-def test_only_commands_that_say_something_are_encoded() -> None:
-    """A mistake of the proposer stays with the proposer."""
-    with pytest.raises(ValueError, match="says what"):
+def test_only_valid_commands_are_encoded() -> None:
+    """An invalid command fails when it is proposed, so that it never reaches the log."""
+    with pytest.raises(ValueError, match="no known action"):
         machine.MetaStateMachine().encode([Proposal(meta_pb2.MetaCommand())])
     with pytest.raises(TypeError):
         machine.MetaStateMachine().encode([Proposal(command_pb2.Command())])
@@ -84,8 +87,8 @@ def test_only_commands_that_say_something_are_encoded() -> None:
 # ---- requests
 
 
-def test_a_retry_answers_the_same_and_does_nothing() -> None:
-    """Also when the state has moved on since."""
+def test_a_retry_returns_the_same_reply_and_changes_nothing() -> None:
+    """A retried request gets its original reply, even if the state has changed since."""
     meta = Meta(first_map())
     first = meta.admit(node(5), request_id=request_id())
     meta.set_state(5, DRAINING)
@@ -94,8 +97,10 @@ def test_a_retry_answers_the_same_and_does_nothing() -> None:
     assert meta.views[0].rows == rows
 
 
-def test_a_request_id_is_for_one_request() -> None:
-    """Other content under it is refused, as is one that is no UUIDv7, or too old to be known."""
+def test_a_request_id_identifies_one_request() -> None:
+    """A request ID is rejected if it is reused for other content, is not a UUIDv7, or is too
+    old.
+    """
     meta = Meta(first_map())
     meta.admit(node(5), request_id=request_id())
     other = meta_pb2.MetaCommand(
@@ -110,22 +115,22 @@ def test_a_request_id_is_for_one_request() -> None:
     assert refused(meta.admit(node(6), request_id=old)) == "REQUEST_ID_TOO_OLD"
 
 
-def test_a_refusal_is_not_remembered() -> None:
-    """It changed nothing, and a retry may find the cause gone."""
+def test_a_rejection_is_not_remembered() -> None:
+    """A rejected request can be retried under the same ID, because it changed nothing."""
     meta = Meta(first_map())
     assert refused(meta.admit(node(5, name="n1"), request_id=request_id())) == "NODE_EXISTS"
     assert refused(meta.admit(node(5), request_id=request_id())) == ""
 
 
-def test_a_fingerprint_is_of_what_is_asked_for() -> None:
-    """Not of the request's id, nor of whether it is only tried."""
+def test_a_fingerprint_covers_only_the_content_of_a_request() -> None:
+    """A request's fingerprint ignores request_id and validate_only."""
     asked = admin_pb2.DrainNodeRequest(node_id=1, request_id=b"1", validate_only=True)
     assert fingerprint(asked) == fingerprint(admin_pb2.DrainNodeRequest(node_id=1))
     assert fingerprint(asked) != fingerprint(admin_pb2.DrainNodeRequest(node_id=2))
 
 
-def test_a_preview_answers_as_the_command_would_and_changes_nothing() -> None:
-    """validate_only: the same code on an txn that is thrown away."""
+def test_a_preview_returns_the_reply_without_changing_anything() -> None:
+    """A validate_only request runs the same code on a transaction that is discarded."""
     meta = Meta(first_map())
     rows = dict(meta.views[0].rows)
     command = meta_pb2.MetaCommand(
@@ -137,8 +142,8 @@ def test_a_preview_answers_as_the_command_would_and_changes_nothing() -> None:
     assert meta.apply(command) == [preview]
 
 
-def test_a_caller_may_insist_on_the_epoch_that_it_saw() -> None:
-    """if_epoch: else it is refused, and told which is in force."""
+def test_if_epoch_makes_a_command_conditional() -> None:
+    """A command with an outdated if_epoch is rejected, and the error reports the current epoch."""
     meta = Meta(first_map())
     epoch = meta.map.epoch
     stale = meta.run(if_epoch=epoch + 1, admit_node=meta_pb2.AdmitNode(node=node(5)))
@@ -148,7 +153,7 @@ def test_a_caller_may_insist_on_the_epoch_that_it_saw() -> None:
 
 
 def test_commands_of_one_entry_see_each_other() -> None:
-    """Each on what the one before it left; a refused one leaves nothing."""
+    """Each command of an entry sees the effects of earlier ones, and a rejected one has none."""
     meta = Meta(first_map())
     replies = meta.apply(
         *(
@@ -164,8 +169,8 @@ def test_commands_of_one_entry_see_each_other() -> None:
 # ---- nodes
 
 
-def test_a_node_gets_a_number_that_nobody_had() -> None:
-    """The same name at the same address is the same node; one that left comes back as another."""
+def test_node_numbers_are_never_reused() -> None:
+    """Adding the same node again is idempotent, but a removed node gets a new number."""
     meta = Meta(first_map())
     assert meta.admit(node(5)).node.id == 5
     epoch = meta.map.epoch
@@ -196,16 +201,16 @@ def test_a_node_gets_a_number_that_nobody_had() -> None:
     ],
     ids=str,
 )
-def test_a_node_that_the_map_could_not_hold_is_refused(told: cluster_pb2.Node, why: str) -> None:
-    """Nothing is given for it."""
+def test_an_invalid_node_is_rejected(told: cluster_pb2.Node, why: str) -> None:
+    """An invalid or duplicate node is rejected without consuming a node number."""
     meta = Meta(first_map())
     before = meta.head
     assert refused(meta.admit(told)) == why
     assert meta.head == before
 
 
-def test_there_are_so_many_nodes_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those that left do not count."""
+def test_the_number_of_nodes_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node limit is enforced, and removed nodes do not count toward it."""
     monkeypatch.setattr(nodes, "NODES_MAX", 5)
     meta = Meta(first_map())
     meta.admit(node(5))
@@ -214,8 +219,8 @@ def test_there_are_so_many_nodes_at_most(monkeypatch: pytest.MonkeyPatch) -> Non
     assert refused(meta.admit(node(6))) == ""
 
 
-def test_a_node_tells_what_it_runs_and_where() -> None:
-    """An epoch for what is news. Never the address of another: no process would take the map."""
+def test_a_node_updates_its_version_and_address() -> None:
+    """Only a real change increases the epoch, and an invalid or duplicate address is rejected."""
     meta = Meta(first_map())
     epoch = meta.map.epoch
     assert meta.describe(1, "0.2.0").epoch == epoch + 1
@@ -227,8 +232,8 @@ def test_a_node_tells_what_it_runs_and_where() -> None:
     assert meta.map.epoch == epoch + 2
 
 
-def test_node_states_lead_where_they_should() -> None:
-    """Every pair of states: allowed, or refused with nothing changed."""
+def test_node_state_transitions() -> None:
+    """Every transition between two node states is either applied or rejected without any change."""
     allowed = {
         ACTIVE: {DRAINING, LEAVING, REMOVED},
         DRAINING: {ACTIVE, DRAINED, LEAVING, REMOVED},
@@ -257,8 +262,10 @@ def test_node_states_lead_where_they_should() -> None:
     )
 
 
-def test_a_node_leaves_only_when_nothing_is_on_it_or_on_its_way() -> None:
-    """No replica in the map, no open move to it; then its number is gone for good."""
+def test_only_an_empty_node_can_be_removed() -> None:
+    """A node can be removed only if it has no replica and no incoming move, and removal is
+    final.
+    """
     meta = Meta(first_map())
     assert refused(meta.set_state(meta.on(1)[0], REMOVED)) == "JOB_CONFLICT"
     new = meta.admit(node(5)).node.id
@@ -273,7 +280,7 @@ def test_a_node_leaves_only_when_nothing_is_on_it_or_on_its_way() -> None:
 
 
 def test_a_newer_configuration_is_recorded_and_an_older_one_is_not() -> None:
-    """What is told late changes nothing, nor does what is known."""
+    """Recording an outdated or already known configuration changes nothing."""
     meta = Meta(first_map())
     epoch = meta.map.epoch
     meta.record(1, 5, 1, 2, 3, learners=(4,))
@@ -287,8 +294,10 @@ def test_a_newer_configuration_is_recorded_and_an_older_one_is_not() -> None:
     mapfile.check(meta.map)
 
 
-def test_a_map_that_nobody_would_take_is_never_made() -> None:
-    """Replicas on unknown nodes, two on one, none at all, or under another's number."""
+def test_an_invalid_replica_list_is_rejected() -> None:
+    """A replica list is rejected if it is empty, repeats a node, or names an unknown or wrong
+    node.
+    """
     meta = Meta(first_map())
     before = meta.map
     assert refused(meta.record(1, 9, 1, 2, 77)) == "NODE_NOT_FOUND"  # type: ignore[arg-type]
@@ -303,7 +312,7 @@ def test_a_map_that_nobody_would_take_is_never_made() -> None:
 
 
 def test_leader_hints_are_not_kept() -> None:
-    """They are of a moment."""
+    """Leader hints are not stored in the meta state, because they are transient."""
     meta = Meta(first_map())
     told = cluster_pb2.Shard(id=1, configuration_version=9)
     told.leader.node_id = 1

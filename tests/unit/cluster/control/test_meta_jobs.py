@@ -1,4 +1,4 @@
-"""The meta group's jobs and settings, and that its state stays sound whatever is asked."""
+"""Tests of the meta group's jobs and settings, and of its invariants under random commands."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SEEDS = 40
 
 
 def test_a_move_gets_its_replica_ids_once() -> None:
-    """New ones that nobody had, also of a move that came to nothing."""
+    """Each move gets a replica ID that was never used, not even by a cancelled move."""
     meta = Meta(first_map())
     source, [to] = meta.on(1)[0], meta.off(1)
     first = meta.move(1, source, to).job
@@ -62,18 +62,16 @@ def test_a_move_gets_its_replica_ids_once() -> None:
     ],
     ids=range(8),
 )
-def test_a_job_that_makes_no_sense_is_refused(
-    ask: Callable[[Meta], meta_pb2.MetaReply], why: str
-) -> None:
-    """And takes no number."""
+def test_an_invalid_job_is_rejected(ask: Callable[[Meta], meta_pb2.MetaReply], why: str) -> None:
+    """An invalid job is rejected without consuming a job number."""
     meta = Meta(first_map())
     before = meta.head
     assert refused(ask(meta)) == why
     assert meta.head == before
 
 
-def test_a_replica_goes_only_to_an_active_node_apart_from_the_others() -> None:
-    """Not to one that drains or leaves, nor beside another replica on the same host."""
+def test_a_move_needs_an_active_node_on_a_separate_host() -> None:
+    """A move is rejected if its destination is draining or shares a host with another replica."""
     meta = Meta(first_map())
     [free] = meta.off(1)
     meta.set_state(free, DRAINING)
@@ -88,7 +86,9 @@ def test_a_replica_goes_only_to_an_active_node_apart_from_the_others() -> None:
 
 
 def test_jobs_about_nodes_set_their_state_at_once() -> None:
-    """Drain and decommission; a twin is refused, and so is a second rebalance."""
+    """Drain and decommission jobs set the node state immediately, and duplicate jobs are
+    rejected.
+    """
     meta = Meta(first_map())
     meta.begin(drain=job_pb2.DrainSpec(node_id=1))
     assert meta.map.nodes[0].state == DRAINING
@@ -102,8 +102,8 @@ def test_jobs_about_nodes_set_their_state_at_once() -> None:
     assert refused(meta.begin(rebalance=job_pb2.RebalanceSpec())) == "JOB_CONFLICT"
 
 
-def test_a_job_advances_only_from_the_version_that_was_seen() -> None:
-    """That fences a controller that has not seen the latest; a finished job stays as it is."""
+def test_a_job_advances_only_from_the_expected_version() -> None:
+    """The version check fences off an outdated controller, and a finished job cannot change."""
     meta = Meta(first_map())
     job = meta.begin(rebalance=job_pb2.RebalanceSpec()).job.job
     epoch = meta.map.epoch
@@ -123,8 +123,11 @@ def test_a_job_advances_only_from_the_version_that_was_seen() -> None:
     assert meta.map.epoch == epoch
 
 
-def test_finished_jobs_are_kept_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Then forgotten, some with each job that begins; open ones never. There is a limit."""
+def test_finished_jobs_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each new job purges some expired ones.
+
+    Unfinished jobs never expire, but their number is limited.
+    """
     meta = Meta(first_map())
     kept = meta.move(1, meta.on(1)[0], meta.off(1)[0]).job.job
     for _ in range(25):
@@ -147,7 +150,7 @@ def test_finished_jobs_are_kept_for_a_while(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_settings_change_by_field() -> None:
-    """Only what is named, under a new etag; not the map's epoch, which they are no part of."""
+    """An update changes only the named fields and the etag, and need not change the map's epoch."""
     meta = Meta(first_map())
     epoch, before = meta.map.epoch, settings.in_force(meta.head)
     told = meta.change("concurrent_moves", concurrent_moves=7, replicas_per_shard=5).settings
@@ -170,18 +173,16 @@ def test_settings_change_by_field() -> None:
         (("concurrent_moves",), {"concurrent_moves": settings.CONCURRENT_MOVES_MAX + 1}),
     ],
 )
-def test_settings_that_cannot_be_are_refused(
-    fields: tuple[str, ...], values: dict[str, object]
-) -> None:
-    """With nothing changed."""
+def test_invalid_settings_are_rejected(fields: tuple[str, ...], values: dict[str, object]) -> None:
+    """An invalid field mask or value is rejected without changing anything."""
     meta = Meta(first_map())
     before = meta.head
     assert refused(meta.change(*fields, **values)) == "BAD_FIELD"
     assert meta.head == before
 
 
-def test_accepted_by_default_needs_that_it_is_allowed() -> None:
-    """Whichever of the two is changed first, and last."""
+def test_default_ack_accepted_requires_allow_accepted() -> None:
+    """ACCEPTED can be the default only while allow_accepted is set, whichever is changed."""
     meta, accepted = Meta(first_map()), common_pb2.ACK_LEVEL_ACCEPTED
     assert refused(meta.change("default_ack", default_ack=accepted)) == "LEVEL_NOT_ALLOWED"
     assert refused(meta.change("allow_accepted", allow_accepted=True)) == ""
@@ -189,11 +190,11 @@ def test_accepted_by_default_needs_that_it_is_allowed() -> None:
     assert refused(meta.change("allow_accepted", allow_accepted=False)) == "LEVEL_NOT_ALLOWED"
 
 
-# ---- whatever comes
+# ---- random commands -----------------------------------------------------------------------------
 
 
 def anything(meta: Meta, chance: Random) -> None:
-    """A command that may or may not make sense."""
+    """Apply a random command, which may or may not be valid."""
     number, shard = chance.randrange(9), chance.randrange(5)
     match chance.randrange(8):
         case 0:
@@ -217,10 +218,12 @@ def anything(meta: Meta, chance: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_whatever_is_asked_the_state_stays_sound(seed: int) -> None:
-    """The map is one that every process takes, and its epoch rises when it changes and never else;
-    no number is given twice, no shard has two open moves, nothing is on a node that left. Two
-    replicas have the same bytes (Meta.apply).
+def test_random_commands_preserve_the_invariants(seed: int) -> None:
+    """The meta state keeps its invariants under random commands.
+
+    The map stays valid, and its epoch increases exactly when it changes. No number is reused, no
+    shard has two unfinished moves, and a removed node holds nothing. The test driver also checks
+    that two replicas stay byte-identical.
     """
     chance, meta = Random(seed), Meta(first_map())
     given: set[int] = set()

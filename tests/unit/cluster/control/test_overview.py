@@ -1,4 +1,4 @@
-"""What GetClusterStatus tells, of what a controller sees; and what commands make of it."""
+"""Tests of the cluster status that the controller computes, and of how the CLI formats it."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from seen_cluster import GIB, SHARDS, seen, silent
 
 
 def ids(told: admin_pb2.GetClusterStatusResponse) -> list[str]:
-    """Of all alarms, in their order."""
+    """Return the IDs of all alarms, in order."""
     return [alarm.id for alarm in told.alarms]
 
 
-def test_all_is_well() -> None:
-    """No alarm; the line says so, and the exit status; the meta group is counted nowhere."""
+def test_a_healthy_cluster() -> None:
+    """A healthy cluster has no alarms and exit status 0, and its counts exclude the meta group."""
     cluster = ClusterStatus(overview(seen()))
     assert cluster.summary == "OK epoch=1 nodes=3/3 shards=2 under_replicated=0 no_leader=0"
     assert cluster.exit_code == ExitCode.OK
@@ -30,8 +30,8 @@ def test_all_is_well() -> None:
     ]
 
 
-def test_replicas_of_one_node_in_several_shards_are_told_apart() -> None:
-    """Replica ids are unique in a shard, not in a cluster: each shard tells its own index."""
+def test_replicas_of_one_node_in_several_shards_are_distinguished() -> None:
+    """Each shard reports its own indexes, although replica IDs are unique only within a shard."""
     told = overview(seen())
     assert [{at.applied_index for at in each.replicas} for each in told.shards] == [
         {10},
@@ -45,19 +45,21 @@ def test_replicas_of_one_node_in_several_shards_are_told_apart() -> None:
     assert behind == {1: 0, 2: 2, 3: 2}
 
 
-def test_a_silent_follower() -> None:
-    """All is served with less to spare: warnings, which name the node and the shards."""
+def test_an_unreachable_follower() -> None:
+    """An unreachable follower makes the cluster DEGRADED, with warnings that name it and its
+    shards.
+    """
     cluster = ClusterStatus(overview(silent(seen(), 3)))
     assert cluster.summary == "DEGRADED epoch=1 nodes=2/3 shards=2 under_replicated=2 no_leader=0"
     assert cluster.exit_code == ExitCode.FAILED
     assert ids(cluster.reply) == ["under-replicated", "node-silent/3"]
     assert cluster.reply.alarms[0].shards == [0, 1, 2]
-    assert cluster.reply.alarms[1].message == "n3 was not heard for 12 s"
+    assert cluster.reply.alarms[1].message == "n3 has not responded for 12 s"
     assert describe.live(cluster.shard(1)) == "2/3"
 
 
-def test_a_silent_leader() -> None:
-    """Its shards have none: that is worse, comes first, and has an exit status of its own."""
+def test_an_unreachable_leader() -> None:
+    """An unreachable leader makes the cluster UNAVAILABLE, and the no-leader alarm comes first."""
     cluster = ClusterStatus(overview(silent(seen(), 1)))
     assert cluster.word == "UNAVAILABLE"
     assert cluster.exit_code == ExitCode.UNAVAILABLE
@@ -66,13 +68,15 @@ def test_a_silent_leader() -> None:
 
 
 def test_a_leader_without_a_majority() -> None:
-    """It may say that it leads: nothing it takes can be committed."""
+    """A leader without a reachable majority raises the no-leader alarm, because it cannot
+    commit.
+    """
     told = overview(silent(silent(seen(), 2), 3))
     assert ids(told)[0] == "no-leader"
 
 
-def test_a_node_that_has_left_is_not_missed() -> None:
-    """It counts nowhere, and only gives its name to what is remembered of it."""
+def test_a_removed_node_raises_no_alarm() -> None:
+    """A removed node raises no alarm and is not counted, but its name can still be looked up."""
     before = seen(4)
     before.map.nodes[3].state = cluster_pb2.NODE_STATE_REMOVED
     for group in (before.map.meta, *before.map.shards):
@@ -83,12 +87,14 @@ def test_a_node_that_has_left_is_not_missed() -> None:
     assert not any("/4" in alarm for alarm in ids(cluster.reply))
     assert len(cluster.nodes) == 3
     assert cluster.name(4) == "n4"
-    with pytest.raises(NoSuchThingError, match="no node 'n4'"):
+    with pytest.raises(NoSuchThingError, match="no such node 'n4'"):
         cluster.node("n4")
 
 
 def test_fewer_hosts_than_replicas() -> None:
-    """One node alone holds one replica of each shard, and that is all there can be."""
+    """A single-node cluster is not under-replicated, because it can hold only one replica per
+    shard.
+    """
     assert overview(seen(1)).alarms == []
 
 
@@ -96,18 +102,18 @@ def test_fewer_hosts_than_replicas() -> None:
     ("alarm", "message"),
     [
         ("replica-stopped/2", "n2 has stopped its replicas of s1"),
-        ("replica-differs/2", "n2 has another state than its peers in s1"),
-        ("damaged/2", "n2 has damaged data that nobody else has: a file"),
-        ("repairing/2", "n2 fetches 1 replicas again from its peers: a file"),
+        ("replica-differs/2", "n2 has diverged from its peers in s1"),
+        ("damaged/2", "n2 has damaged data of which there is no other copy: a file"),
+        ("repairing/2", "n2 is fetching 1 replicas again from its peers: a file"),
         ("disk-nearly-full/2", "n2 has 86% of its disk used"),
-        ("disk-full/2", "n2 has a full disk: it takes no new mail, only deletes"),
-        ("clock-off/2", "n2 has its clock -11 s off"),
+        ("disk-full/2", "n2 has a full disk: it rejects new mail and accepts only deletions"),
+        ("clock-off/2", "n2 has a clock that is off by -11 s"),
         ("disk-slow/2", "n2 has a slow disk: a flush takes 400 ms"),
-        ("node-slow/2", "n2 is slow: calls wait up to 2000 ms for a turn"),
+        ("node-slow/2", "n2 is slow: its event loop lags by up to 2000 ms"),
     ],
 )
-def test_a_node_that_tells_of_trouble(alarm: str, message: str) -> None:
-    """Each kind has its alarm, about that node and no other."""
+def test_a_node_that_reports_a_problem(alarm: str, message: str) -> None:
+    """Each kind of problem raises its own alarm, only for the node that reports it."""
     before = seen()
     report = before.reports[2]
     replica = next(each for each in report.replicas if each.group == 1)
@@ -138,23 +144,28 @@ def test_a_node_that_tells_of_trouble(alarm: str, message: str) -> None:
 
 
 def test_many_shards_are_not_all_named() -> None:
-    """In the message; the alarm has them all."""
+    """An alarm's message names only a few shards, but its `shards` field lists all of them."""
     before = seen()
     for number in range(3, 20):
         before.map.shards.add().CopyFrom(before.map.shards[0])
         before.map.shards[-1].id = number
     [alarm] = [each for each in overview(before).alarms if each.id == "no-leader"]
-    assert alarm.message == "17 shards lack a leader with a majority: s3 s4 s5 s6 s7 and 12 more"
+    assert alarm.message == "17 shards have no leader with a quorum: s3 s4 s5 s6 s7 and 12 more"
     assert len(alarm.shards) == 17
 
 
-def test_things_are_named_by_name_or_number() -> None:
-    """What is not there is told with what is."""
+def test_nodes_are_found_by_name_or_number() -> None:
+    """A node is found by name or number, and the error for an unknown one lists the existing
+    nodes.
+    """
     cluster = ClusterStatus(overview(seen()))
     assert cluster.node("n2").node.id == cluster.node("2").node.id == 2
     with pytest.raises(NoSuchThingError) as caught:
         cluster.node("n9")
-    assert (caught.value.exit_code, caught.value.hint) == (ExitCode.NOT_FOUND, "there are n1 n2 n3")
+    assert (caught.value.exit_code, caught.value.hint) == (
+        ExitCode.NOT_FOUND,
+        "the nodes are n1 n2 n3",
+    )
     with pytest.raises(NoSuchThingError, match="no shard 3"):
         cluster.shard(3)
 
@@ -170,5 +181,5 @@ def test_things_are_named_by_name_or_number() -> None:
     ],
 )
 def test_sizes(count: int, told: str) -> None:
-    """With the unit that leaves few digits."""
+    """Sizes are formatted with the largest binary unit that fits."""
     assert describe.size(count) == told

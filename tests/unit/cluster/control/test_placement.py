@@ -1,4 +1,4 @@
-"""Placement: who holds a shard, who leads it, and what moves when a node comes or goes."""
+"""Tests of replica and leader placement, and of the moves when nodes join or leave."""
 
 from __future__ import annotations
 
@@ -30,29 +30,31 @@ DECOMMISSIONING = cluster_pb2.NODE_STATE_DECOMMISSIONING
 
 
 def nodes_in_zones(count: int, zones: int = 4) -> list[Node]:
-    """Nodes of one host each, zones in turn."""
+    """Return nodes on separate hosts, assigned to the zones round-robin."""
     return [Node(i, zone=f"z{i % zones}", host=f"h{i}") for i in range(1, count + 1)]
 
 
 def moved(before: Placement, after: Placement) -> int:
-    """Replicas on nodes that did not hold them before."""
+    """Count the replicas that are on a different node than before."""
     return sum(len(set(chosen) - set(before[shard])) for shard, chosen in after.items())
 
 
 def zone_counts(chosen: tuple[int, ...], nodes: list[Node]) -> list[int]:
-    """How many of the replicas each of their zones has, most first."""
+    """Return the number of replicas in each of their zones, largest first."""
     zone_of = {node.id: node.zone_key for node in nodes}
     return sorted(Counter(zone_of[node] for node in chosen).values(), reverse=True)
 
 
 def assert_apart(placement: Placement, nodes: list[Node], replication: int) -> None:
-    """As many replicas as asked for, on hosts of their own, over zones as evenly as they go."""
+    """Assert that each shard has all its replicas on separate hosts, spread evenly over the
+    zones.
+    """
     host_of = {node.id: node.host_key for node in nodes if node.holds}
     hosts_of_zone = Counter(
         zone for zone, _ in {(node.zone_key, node.host_key) for node in nodes if node.holds}
     )
     counts: Counter[str] = Counter()
-    for _ in range(replication):  # the plainest way to spread: always to the emptiest zone
+    for _ in range(replication):  # The reference algorithm: always choose the emptiest zone.
         counts[
             min((z for z in hosts_of_zone if counts[z] < hosts_of_zone[z]), key=lambda z: counts[z])
         ] += 1
@@ -65,7 +67,7 @@ def assert_apart(placement: Placement, nodes: list[Node], replication: int) -> N
 def assert_bounded(
     placement: Placement, nodes: list[Node], replication: int, tolerance: float = TOLERANCE
 ) -> None:
-    """No load is above its bound."""
+    """Assert that no node's load exceeds its fair share by more than the tolerance."""
     loads = load(placement)
     for node, share in Topology(nodes, replication).shares(len(placement)).items():
         assert loads[node] <= math.ceil((1 + tolerance) * share), f"node {node}: share {share}"
@@ -73,7 +75,7 @@ def assert_bounded(
 
 @st.composite
 def clusters(draw: st.DrawFn) -> list[Node]:
-    """Up to 24 nodes, some on one host, hosts in up to 6 zones, of different weights."""
+    """Generate nodes of different weights on up to 10 hosts in up to 6 zones."""
     hosts = draw(st.lists(st.integers(0, 5), min_size=1, max_size=10))
     found: list[Node] = []
     for host, zone in enumerate(hosts):
@@ -89,10 +91,12 @@ shard_counts = st.integers(1, 60)
 
 @settings(max_examples=150, deadline=None)
 @given(clusters(), shard_counts, replications)
-def test_replicas_are_apart_and_loads_bounded(
+def test_replicas_are_separated_and_loads_bounded(
     nodes: list[Node], shards: int, replication: int
 ) -> None:
-    """Whatever the zones, hosts and weights; or it is said that there are too few hosts."""
+    """Any topology yields separated replicas and bounded loads, or an error if it has too few
+    hosts.
+    """
     if len({node.host for node in nodes}) < replication:
         with pytest.raises(PlacementError, match=f"{replication} replicas need as many hosts"):
             place(nodes, range(shards), replication)
@@ -107,7 +111,9 @@ def test_replicas_are_apart_and_loads_bounded(
 def test_any_change_is_reached_by_safe_moves(
     before: list[Node], after: list[Node], shards: int, replication: int, rng: random.Random
 ) -> None:
-    """From any placement to any nodes: the target is apart, bounded and soon at rest."""
+    """After any change of nodes, the target is separated, bounded, stable and reached by safe
+    moves.
+    """
     after = [replace(node, id=node.id + rng.choice([0, 0, 100])) for node in after]
     for nodes in (before, after):
         if len({node.host for node in nodes}) < replication:
@@ -116,7 +122,7 @@ def test_any_change_is_reached_by_safe_moves(
     wanted = target(current, after, replication)
     assert_apart(wanted, after, replication)
     assert_bounded(wanted, after, replication)
-    # Evening out one node can let another be filled in the next round; then all is at rest.
+    # Balancing one node can let another be filled in the next round; after that it is stable.
     again = target(wanted, after, replication)
     assert target(again, after, replication) == again
 
@@ -138,17 +144,17 @@ def test_any_change_is_reached_by_safe_moves(
 
 
 def shared_hosts(chosen: list[int], host_of: dict[int, str]) -> int:
-    """How many replicas have no host of their own."""
+    """Count the replicas that share a host with an earlier one."""
     hosts = [host_of[node] for node in chosen if node in host_of]
     return len(hosts) - len(set(hosts))
 
 
 @settings(max_examples=100, deadline=None)
 @given(clusters(), shard_counts, replications, st.data())
-def test_between_placements_that_are_apart_all_steps_are(
+def test_every_intermediate_placement_is_separated(
     nodes: list[Node], shards: int, replication: int, data: st.DataObject
 ) -> None:
-    """Zones are as far apart after each move as at the ends: no moment is worse than the plan."""
+    """Replicas stay separated across zones after every single move, not only at the end."""
     if len({node.host for node in nodes}) < replication:
         return
     current = place(nodes, range(shards), replication)
@@ -177,13 +183,13 @@ def test_leaders_are_spread(nodes: list[Node], shards: int, replication: int) ->
 
 
 def test_placement_does_not_depend_on_the_order_of_its_input() -> None:
-    """Every machine computes the same map."""
+    """The placement is independent of input order, so every machine computes the same map."""
     nodes = nodes_in_zones(20)
     assert place(nodes, range(64), 3) == place(nodes[::-1], range(63, -1, -1), 3)
 
 
-def test_a_node_more_takes_its_share_and_nothing_else_moves() -> None:
-    """Of N nodes the new one gets 1/N of the replicas; no old node gets any."""
+def test_a_new_node_gets_its_share_and_nothing_else_moves() -> None:
+    """The new node among N gets 1/N of the replicas, and no existing node gets any."""
     for count in (3, 4, 10, 50):
         before = place(nodes_in_zones(count, zones=count), range(256), 3)
         after = target(before, nodes_in_zones(count + 1, zones=count + 1), 3)
@@ -192,8 +198,8 @@ def test_a_node_more_takes_its_share_and_nothing_else_moves() -> None:
 
 
 @pytest.mark.parametrize("gone", ["lost", "decommissioned", "weightless"])
-def test_only_the_replicas_of_a_node_that_goes_move(gone: str) -> None:
-    """Every other replica stays, whichever way the node goes."""
+def test_only_the_replicas_of_a_departing_node_move(gone: str) -> None:
+    """Whether a node is lost, decommissioned or given weight 0, only its own replicas move."""
     nodes = nodes_in_zones(12)
     before = place(nodes, range(128), 3)
     left = {
@@ -207,8 +213,8 @@ def test_only_the_replicas_of_a_node_that_goes_move(gone: str) -> None:
     assert {move.remove for move in moves(before, after, nodes)} == {1}
 
 
-def test_a_node_that_takes_the_place_of_another_gets_its_replicas() -> None:
-    """One goes and one comes at once: only what the first held moves."""
+def test_a_replacement_node_gets_the_replicas_of_the_old_one() -> None:
+    """If one node leaves while another joins, only the replicas of the leaving node move."""
     nodes = nodes_in_zones(12)
     before = place(nodes, range(128), 3)
     after = target(before, [replace(nodes[0], id=99, host="new"), *nodes[1:]], 3)
@@ -216,7 +222,7 @@ def test_a_node_that_takes_the_place_of_another_gets_its_replicas() -> None:
 
 
 def test_a_draining_node_keeps_its_replicas_and_leads_nothing() -> None:
-    """It is about to be restarted: only leaders change, and it gets nothing more."""
+    """A draining node keeps its replicas, but gets no new ones and leads no shard."""
     nodes = nodes_in_zones(12)
     before = place(nodes, range(128), 3)
     draining = [replace(nodes[0], state=DRAINING), *nodes[1:-1]]
@@ -227,8 +233,8 @@ def test_a_draining_node_keeps_its_replicas_and_leads_nothing() -> None:
     assert leader_skew(after, draining, 3) < 1.25
 
 
-def test_a_leader_stays_unless_it_must_go() -> None:
-    """A node more changes few leaders."""
+def test_a_leader_stays_unless_it_must_move() -> None:
+    """Adding a node changes only a few preferred leaders."""
     nodes = nodes_in_zones(20)
     before = place(nodes[:19], range(400), 3)
     after = target(before, nodes, 3)
@@ -236,8 +242,8 @@ def test_a_leader_stays_unless_it_must_go() -> None:
     assert changed <= 3 * 400 / 20
 
 
-def test_replicas_that_share_a_host_are_parted() -> None:
-    """What an operator's new labels make wrong is put right, and who gave it up is refilled."""
+def test_replicas_that_share_a_host_are_separated() -> None:
+    """If new labels put two replicas on one host, they are separated with few additional moves."""
     nodes = nodes_in_zones(12, zones=12)
     before = place(nodes, range(60), 3)
     relabelled = [replace(nodes[0], host="h2", zone="z2"), *nodes[1:]]
@@ -248,7 +254,7 @@ def test_replicas_that_share_a_host_are_parted() -> None:
 
 
 def test_the_replication_factor_can_change() -> None:
-    """Up: replicas are added, none removed. Down: the other way round."""
+    """Raising the replication factor only adds replicas, and lowering it only removes some."""
     nodes = nodes_in_zones(10, zones=5)
     three = place(nodes, range(20), 3)
     five = target(three, nodes, 5)
@@ -261,7 +267,9 @@ def test_the_replication_factor_can_change() -> None:
 
 
 def test_shards_that_lost_most_replicas_move_first() -> None:
-    """One more failure would cost these their quorum."""
+    """Shards that lost the most replicas are repaired first, because they are closest to data
+    loss.
+    """
     nodes = nodes_in_zones(6, zones=6)
     before = {0: (1, 2, 3), 1: (7, 2, 3), 2: (7, 8, 3)}
     ordered = moves(before, {0: (4, 2, 3), 1: (4, 2, 3), 2: (4, 5, 3)}, nodes)
@@ -269,25 +277,29 @@ def test_shards_that_lost_most_replicas_move_first() -> None:
 
 
 def test_nodes_without_labels_are_hosts_and_zones_of_their_own() -> None:
-    """A local cluster of three nodes keeps three replicas."""
+    """Nodes without labels count as separate hosts, so a local cluster of three keeps three
+    replicas.
+    """
     placement = place([Node(1), Node(2), Node(3)], range(4), 3)
     assert all(set(chosen) == {1, 2, 3} for chosen in placement.values())
     assert skew(placement, [Node(1), Node(2), Node(3)], 3) == 1
 
 
-def test_impossible_requests_are_refused() -> None:
-    """The message says what is missing."""
+def test_impossible_placements_are_rejected() -> None:
+    """An impossible placement raises an error that explains what is missing."""
     on_one_host = [Node(i, host="h") for i in (1, 2, 3)]
-    with pytest.raises(PlacementError, match="3 replicas need as many hosts: 1 may hold"):
+    with pytest.raises(PlacementError, match="3 replicas need as many hosts, but only 1 can hold"):
         place(on_one_host, range(4), 3)
-    with pytest.raises(PlacementError, match="at least 1 replica, not 0"):
+    with pytest.raises(PlacementError, match="at least 1 replica is required, not 0"):
         place([Node(1)], range(4), 0)
     with pytest.raises(PlacementError, match="host h is in more than one zone: see node 2"):
         place([Node(1, "a", "h"), Node(2, "b", "h")], range(4), 1)
 
 
 def test_a_host_with_many_nodes_gets_one_replica_of_a_shard_at_most() -> None:
-    """Its share ends where the rule does, and the skew is told against what is possible."""
+    """A host's share is capped at one replica per shard, and skew is measured against that
+    share.
+    """
     nodes = [Node(i, host="big") for i in range(1, 7)] + [Node(7), Node(8), Node(9)]
     placement = place(nodes, range(60), 3)
     loads = load(placement)
