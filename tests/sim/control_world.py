@@ -381,10 +381,10 @@ class ControlWorld:
     def _may_wait(self, job: job_pb2.Job, lost: Sequence[int]) -> bool:
         """Only for nodes, and only if it says so."""
         if job.spec.HasField("decommission"):
-            told = job.activity == "waits for nodes that can take its replicas"
+            told = job.activity == "waiting for nodes that can accept its replicas"
             return told and self._too_few(lost)
         active = {node.id for node in self.map.nodes if node.state == _ACTIVE} - {*lost}
-        return job.activity == "waits for other nodes that may lead" and any(
+        return job.activity == "waiting for other nodes that can lead" and any(
             active.isdisjoint(map(node_of, group.committed.voters))
             for group in self.groups.values()
             if node_of(group.leader) == job.spec.drain.node_id

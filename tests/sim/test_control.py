@@ -199,7 +199,7 @@ def test_a_new_replica_that_lost_what_it_had_is_given_up() -> None:
     world.calm()
     assert learner not in world.groups[1].ever_voted
     assert world.job(move).state == job_pb2.JOB_STATE_CANCELLED
-    assert "lost what it had" in world.job(move).activity
+    assert "lost its data" in world.job(move).activity
     assert world.job(job).state == job_pb2.JOB_STATE_SUCCEEDED
 
 
@@ -247,7 +247,7 @@ def test_a_decommission_without_room_says_so_and_waits() -> None:
     for _ in range(50):
         world.step()
     told = world.job(job)
-    assert told.activity == "waits for nodes that can take its replicas"
+    assert told.activity == "waiting for nodes that can accept its replicas"
     assert told.state == job_pb2.JOB_STATE_RUNNING
     assert told.version == 2
     assert all(len(group.committed.voters) == 3 for group in world.groups.values())
@@ -303,7 +303,7 @@ def test_a_drain_of_the_last_that_may_lead_says_so_and_waits() -> None:
     *_, job = [world.begin(each) for each in drains]
     for _ in range(40):
         world.step()
-    assert world.job(job).activity == "waits for other nodes that may lead"
+    assert world.job(job).activity == "waiting for other nodes that can lead"
     assert all(group.leader for group in world.groups.values())
     world.stay(1)
     world.run_until(lambda: world.open_jobs == [], 40, "drained")

@@ -117,7 +117,7 @@ async def test_an_operators_day(cluster: LocalCluster, tmp_path: Path) -> None:
         assert await shell.line("node", "undrain", "n1") == "n1 active"
         await _look_at_all(shell)
         told = await shell.line("node", "decommission", "n4")
-        assert re.fullmatch(r"n4 replicas 3→0 in \d+\.\d s; it has left", told), told
+        assert re.fullmatch(r"n4 replicas 3→0 in \d+\.\d s; the node was removed", told), told
         assert await asyncio.wait_for(process.wait(), DEADLINE_S) == 0
     assert re.fullmatch(healthy.format(3), await shell.line("check", "health"))
 

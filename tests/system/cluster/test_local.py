@@ -107,7 +107,7 @@ async def test_a_node_that_cannot_start_is_told(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, LocalOptions(nodes=1, shards=1)) as cluster:
         await cluster.wait_ready()
     (tmp_path / "n1" / "data" / "db" / "CURRENT").write_bytes(b"damaged\n")
-    with pytest.raises(NotReadyError, match="n1 ended with status"):
+    with pytest.raises(NotReadyError, match="n1 exited with status"):
         async with LocalCluster(tmp_path) as cluster:
             await cluster.wait_ready()
     assert [child.running for child in cluster.children()] == [False, False]
@@ -140,7 +140,7 @@ async def test_a_node_whose_data_is_elsewhere_is_left_out(tmp_path: Path) -> Non
     copy = tmp_path / "copy"
     copy.mkdir()
     shutil.copy(tmp_path / "map.json", copy)
-    with pytest.raises(ClusterError, match="no data of its nodes"):
+    with pytest.raises(ClusterError, match="no node data"):
         async with LocalCluster(copy):
             pass
     assert not (copy / "n1").exists()

@@ -26,7 +26,7 @@ async def foreign_folder_refused(folder: Path) -> str:
         shutil.move(data, folder / f"data-{name}")
     shutil.copytree(folder / "data-a", folder / "b" / "n1" / "data")
     async with LocalCluster(folder / "b", OPTIONS) as cluster:
-        with pytest.raises(NotReadyError, match="n1 ended with status"):
+        with pytest.raises(NotReadyError, match="n1 exited with status"):
             await cluster.wait_ready()
         told = (cluster.logs_folder / "n1.log").read_text("utf-8").splitlines()
     shutil.move(folder / "b" / "n1" / "data", folder / "a" / "n1" / "data")

@@ -111,7 +111,7 @@ def test_the_furthest_copy_goes_on_wherever_it_lies() -> None:
     assert lost.others == {replica_id(2, 1): 1}
     assert lost.given_up == [2, 3]
     told = [condition(each, lost.line) for each in lost.copies]
-    assert told == ["set aside: a bit", "runs", "is being filled again after damage"]
+    assert told == ["set aside: a bit", "runs", "is being rebuilt after damage"]
     same = judged(aside(1, 20), replica(2, 20, stopped=True), replica(3, 20))
     assert survivor(same) == 3
 
@@ -127,7 +127,7 @@ def test_an_operator_may_choose_another_copy() -> None:
         assert chosen.survivor is not None
         assert chosen.survivor.last_index == last
     for node, copy in ((2, ""), (1, "kept/1")):
-        with pytest.raises(NoSuchCopyError, match="has no copy"):
+        with pytest.raises(NoSuchCopyError, match="has no usable copy"):
             made.choose(SHARD, node, copy)
 
 

@@ -170,10 +170,10 @@ async def test_check_repair(nodes: Nodes) -> None:
     arguments = ["check", "repair", "--server", server, "--insecure", "--timeout", "60"]
     looked = await asyncio.to_thread(CliRunner().invoke, app, [*arguments, "--dry-run"])
     assert looked.exit_code == ExitCode.OK
-    assert "n1: whole" in looked.stdout
+    assert "n1: intact" in looked.stdout
     ran = await asyncio.to_thread(CliRunner().invoke, app, arguments)
     assert ran.exit_code == ExitCode.OK, ran.output
-    assert f"n{broken}: whole" in ran.stdout
+    assert f"n{broken}: intact" in ran.stdout
     assert "1 errors so far, 1 found now" in ran.stdout
     assert nodes.running[broken]._repairs.figures.completed == 1
 

@@ -79,5 +79,5 @@ def test_only_to_a_collector_on_this_host(tmp_path: Path) -> None:
         'listen_address = "127.0.0.1:1"\nmap_file = "map.json"\ninsecure = true\n'
         'trace_address = "192.0.2.7:4317"\n'
     )
-    with pytest.raises(SettingsError, match=r"trace_address.*: must be on loopback"):
+    with pytest.raises(SettingsError, match=r"trace_address.*: must be a loopback address"):
         settings.load(settings.RouterSettings, path)

@@ -125,7 +125,7 @@ async def test_a_stream_keeps_both_histories(lost: Lost, tmp_path: Path, stopped
     with shard_at(lost.store, CLUSTER, GROUP, None, before_history=1, folder=tmp_path) as then:
         assert (then.position[0], then.clock_ms) == (lost.old.index, START_MS + 8)
     if stopped:
-        with pytest.raises(NotArchivedError, match="recovered") as refused:
+        with pytest.raises(NotArchivedError, match="after its forced recovery") as refused:
             subjects(lost.store, tmp_path, 101)
         assert (
             refused.value.hint == "the next time that can be restored is 2027-01-15T08:00:00.102Z"
