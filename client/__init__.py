@@ -1,4 +1,4 @@
-"""The API people program against: AsyncClient, and Client for threads and gevent.
+"""The Python API of mailraft: AsyncClient for asyncio, and Client for threads and gevent.
 
     async with AsyncClient("127.0.0.1:7400", certs=".mailraft/certs") as mail:
         await mail.create_account("alice")
@@ -6,8 +6,9 @@
         page = await mail.list_messages("alice", "INBOX", page_size=50)
         body = await mail.fetch_body("alice", page.messages[0].id)
 
-`errors` has one class for each reason of the store; LevelNotMetError and IntegrityError are the
-client's own. Accounts, mailboxes and messages are the messages of mailraft.v1.
+`errors` has one exception class for each error reason of the store. LevelNotMetError and
+IntegrityError are raised by the client itself. Accounts, mailboxes and messages are returned as the
+protobuf messages of mailraft.v1.
 """
 
 from mailraft.client.aio.client import AsyncClient

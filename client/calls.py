@@ -1,4 +1,4 @@
-"""Arguments of calls into messages of mailraft.v1: what AsyncClient and Client both need. Pure."""
+"""Functions that convert the arguments of both clients to protobuf messages, without any I/O."""
 
 from __future__ import annotations
 
@@ -39,21 +39,21 @@ from mailraft.v1 import (
 from mailraft.wire import bodies, limits, tokens
 
 INBOX = "INBOX"
-INBOX_ID = tokens.mailbox_id(1)  # in every account: it is made with it, and stays
-DEFAULT = common_pb2.CONSISTENCY_UNSPECIFIED  # the cluster's
+INBOX_ID = tokens.mailbox_id(1)  # Every account is created with this mailbox and keeps it.
+DEFAULT = common_pb2.CONSISTENCY_UNSPECIFIED  # This selects the cluster's default level.
 _SESSION = common_pb2.CONSISTENCY_SESSION
 _RARE_IN_READS = frozenset({"replicas", "max_staleness_ms", "replica"})
 _OF_WRITES = frozenset({"ack", "replicas", "if_in_state"})
 _NO_WRITE_OPTIONS = common_pb2.WriteOptions()
 MAILBOXES_PAGE = limits.PAGE_SIZE_MAX
-GET_BLOB_MAX_BYTES = 1024 * 1024  # of GetBlob, a call; the server lowers what is above
-COMMANDS_MAX = 1_000_000  # of one call about UIDs: far above any mailbox
-WAIT_S = 60.0  # of wait_committed
+GET_BLOB_MAX_BYTES = 1024 * 1024  # This is the limit of one GetBlob call.
+COMMANDS_MAX = 1_000_000  # This bounds the steps of one call, far above the need of any mailbox.
+WAIT_S = 60.0  # This is the default deadline of wait_committed.
 T = TypeVar("T")
 Messages = Sequence[str] | common_pb2.UidSet
-"""Messages by their ids, or by UIDs of one mailbox."""
+"""A selection of messages, either by their ids or by UIDs of one mailbox."""
 Mailbox = str | MailboxRole
-"""A mailbox by its id or its role; "INBOX" in any case is the role (an id is never that short)."""
+"""A mailbox id or role. "INBOX" in any case means the role, because no mailbox id looks like it."""
 
 
 def read_options(
@@ -63,9 +63,11 @@ def read_options(
     default: ReadLevel,
     into: common_pb2.ReadOptions | None = None,
 ) -> common_pb2.ReadOptions:
-    """What a read asks for: its own level, else the client's, else SESSION at what the session saw.
+    """Return the ReadOptions of a read, filling in `into` if it is given.
 
-    One of no account ("") asks for the cluster's default. into: where it is written.
+    The consistency level is that of the call, or else the client's default, or else SESSION with
+    the state that the session has seen. A read without an account ("") uses the cluster's default
+    instead of SESSION.
     """
     if default and "consistency" not in args:
         args = {**default, **args}
@@ -85,7 +87,10 @@ def read_options(
 
 
 def write_options(args: WriteArgs, default: WriteLevel) -> common_pb2.WriteOptions:
-    """What a mutation asks for: its own level, else the client's. Not to be changed."""
+    """Return the WriteOptions of a mutation, from the call's arguments and the client's default.
+
+    The result may be shared, so the caller must not modify it.
+    """
     if not default and _OF_WRITES.isdisjoint(args):
         return _NO_WRITE_OPTIONS
     if "ack" not in args and default:
@@ -99,12 +104,12 @@ def write_options(args: WriteArgs, default: WriteLevel) -> common_pb2.WriteOptio
 
 
 def request_id(args: WriteArgs) -> bytes:
-    """The request id of a mutation: the caller's, or a new one."""
+    """Return the request id that the caller gave for a mutation, or generate a new one."""
     return args.get("request_id") or request_ids.next()
 
 
 def role_of(mailbox: Mailbox) -> common_pb2.MailboxRole.ValueType | None:
-    """The role that is meant, None if it is an id."""
+    """Return the role that a mailbox argument names, or None if the argument is a mailbox id."""
     if isinstance(mailbox, MailboxRole):
         return common_pb2.MailboxRole.ValueType(mailbox)
     return common_pb2.MAILBOX_ROLE_INBOX if mailbox.upper() == INBOX else None
@@ -118,7 +123,7 @@ _NamesMailbox = (
 
 
 def name_mailbox(request: _NamesMailbox, mailbox: Mailbox) -> None:
-    """Says in the request which mailbox is meant."""
+    """Set either the mailbox_id or the mailbox_role field of a request from a mailbox argument."""
     role = role_of(mailbox)
     if role is None:
         request.mailbox_id = str(mailbox)
@@ -127,7 +132,7 @@ def name_mailbox(request: _NamesMailbox, mailbox: Mailbox) -> None:
 
 
 def target(mailbox: Mailbox) -> message_pb2.MailboxTarget:
-    """Where a message is put."""
+    """Convert a mailbox argument to the MailboxTarget that a message is added to."""
     role = role_of(mailbox)
     if role is None:
         return message_pb2.MailboxTarget(mailbox_id=str(mailbox))
@@ -141,7 +146,7 @@ def account(
     undelete_window_ms: int | None,
     etag: str = "",
 ) -> account_pb2.Account:
-    """An account with what is given and not None."""
+    """Return an Account message with the fields whose arguments are not None."""
     quota = None
     if max_bytes is not None or max_messages is not None:
         quota = account_pb2.Quota(max_bytes=max_bytes or 0, max_messages=max_messages or 0)
@@ -159,7 +164,7 @@ def account_mask(
     attributes: Mapping[str, str] | None,
     undelete_window_ms: int | None,
 ) -> field_mask_pb2.FieldMask:
-    """The fields of `account` that are given."""
+    """Return the update mask that lists the account fields whose arguments are not None."""
     given = {
         "quota.max_bytes": max_bytes,
         "quota.max_messages": max_messages,
@@ -172,14 +177,16 @@ def account_mask(
 
 
 def listed(values: Sequence[T], name: str, what: str = "strings") -> Sequence[T]:
-    """Raises TypeError for one string, whose letters would be taken for the values."""
+    """Return `values`, or raise TypeError if it is a string, which would be split into
+    characters.
+    """
     if isinstance(values, str):
-        raise TypeError(f"`{name}` is a list of {what}, not one string")
+        raise TypeError(f"`{name}` must be a list of {what}, not a single string")
     return values
 
 
 def recipients(to: Sequence[str | Recipient]) -> list[Recipient]:
-    """All of them by their long name."""
+    """Return the recipients as Recipient objects, converting plain account ids."""
     return [
         Recipient(each) if isinstance(each, str) else each
         for each in listed(to, "to", "recipients")
@@ -194,7 +201,7 @@ def delivery(
     args: WriteArgs,
     packing: content.Packing,
 ) -> delivery_pb2.Delivery:
-    """One mail for some recipients."""
+    """Return the Delivery message that delivers one email message to the given recipients."""
     made = delivery_pb2.Delivery()
     made.request_id = request_id(args)
     if internal_time is not None:
@@ -202,7 +209,7 @@ def delivery(
     listed(keywords, "keywords")
     bytes_are_there = bool(raw)
     for each in listed(to, "to", "recipients"):
-        if isinstance(each, str) and not keywords:  # most: nothing but a name
+        if isinstance(each, str) and not keywords:  # This is the common case.
             made.recipients.add().account_id = each
             bytes_are_there = True
             continue
@@ -224,7 +231,7 @@ def delivery(
 def append_item(
     message: bytes | NewMessage, mailbox: Mailbox, packing: content.Packing
 ) -> delivery_pb2.AppendItem:
-    """One message to append."""
+    """Return the AppendItem that appends one message to a mailbox."""
     one = message if isinstance(message, NewMessage) else NewMessage(message)
     item = delivery_pb2.AppendItem(
         targets=[target(mailbox)],
@@ -246,31 +253,32 @@ def _set_internal_time(
 ) -> None:
     message.internal_time_ms = time_ms(when)
     if message.internal_time_ms == 0:
-        # A node before 0.5.0 would take 0 for its own time, so it gets the closest other value.
+        # A node older than 0.5.0 would replace 0 with its own time, so it gets the closest other
+        # value.
         message.internal_time_ms, message.exact_time_ms = 1, 0
 
 
 def selector(messages: Messages) -> common_pb2.MessageSelector:
-    """Which messages are meant: some ids, or UIDs of one mailbox."""
+    """Convert a list of message ids or a UID set to a MessageSelector."""
     if isinstance(messages, common_pb2.UidSet):
         return common_pb2.MessageSelector(uid_set=messages)
     return common_pb2.MessageSelector(ids=message_ids(messages))
 
 
 def message_ids(messages: Sequence[str]) -> common_pb2.MessageIds:
-    """Ids, as a message."""
+    """Convert a list of message ids to a MessageIds message."""
     return common_pb2.MessageIds(ids=listed(messages, "messages", "ids"))
 
 
 def object_types(types: Sequence[ObjectType]) -> list[common_pb2.ObjectType.ValueType]:
-    """Kinds of object; none: all."""
+    """Convert object types to their protobuf values. An empty list stands for all types."""
     return [common_pb2.ObjectType.ValueType(each) for each in types]
 
 
 def update_mailbox(
     account_id: str, mailbox_id: str, values: Mapping[str, Any], etag: str
 ) -> mailbox_pb2.UpdateMailboxRequest:
-    """Changes the fields of a mailbox that are not None."""
+    """Return the request that updates the mailbox fields whose values are not None."""
     given = {name: value for name, value in values.items() if value is not None}
     return mailbox_pb2.UpdateMailboxRequest(
         account_id=account_id,
@@ -286,7 +294,7 @@ def search(
     page_token: str,
     args: SearchArgs,
 ) -> search_pb2.SearchMessagesRequest:
-    """One page of a search."""
+    """Return the request for one page of a search."""
     return search_pb2.SearchMessagesRequest(
         account_id=account_id,
         mailbox_id=mailbox_id,
@@ -301,7 +309,10 @@ def search(
 def add_uids(
     found: list[tuple[int, int]], reply: search_pb2.SearchMessagesResponse, mailbox_id: str
 ) -> None:
-    """Appends those of a reply. A node before 0.4.0 answers whole messages."""
+    """Append the UIDs of a search response to a list of ranges, merging adjacent ranges.
+
+    A node older than 0.4.0 returns complete messages instead of UID ranges.
+    """
     places = (each for message in reply.messages for each in message.memberships)
     ranges = [(each.uid, each.uid) for each in places if each.mailbox_id == mailbox_id]
     for first, last in ranges or zip(reply.uid_ranges[::2], reply.uid_ranges[1::2], strict=True):
@@ -312,7 +323,9 @@ def add_uids(
 def get_blob(
     account_id: str, message_id: str, offset: int, length: int | None
 ) -> blob_pb2.GetBlobRequest:
-    """Bytes of a message, as many as one call brings."""
+    """Return the GetBlob request for a byte range of a message, limited to what one call
+    returns.
+    """
     request = blob_pb2.GetBlobRequest()
     request.accept_zstd, request.accept_dictionary = True, bodies.MAIL_DICTIONARY
     request.account_id, request.message_id = account_id, message_id
@@ -324,18 +337,18 @@ def get_blob(
 
 
 def missing_bytes(size_bytes: int, offset: int, length: int | None, got_bytes: int) -> int:
-    """How much of an asked range is still to come; raises IntegrityError if too much came."""
+    """Return how many bytes of a requested range are missing. Raise IntegrityError on an excess."""
     left = max(0, size_bytes - offset)
     missing = (left if length is None else min(length, left)) - got_bytes
     if missing < 0:
-        raise IntegrityError(f"{-missing} bytes more came than were asked")
+        raise IntegrityError(f"the server returned {-missing} bytes more than were requested")
     return missing
 
 
 def download(
     account_id: str, message_id: str, offset: int, length: int | None
 ) -> blob_pb2.DownloadBlobRequest:
-    """Bytes of a message, all that are asked."""
+    """Return the DownloadBlob request that streams a byte range of a message."""
     return blob_pb2.DownloadBlobRequest(
         account_id=account_id,
         message_id=message_id,
@@ -347,7 +360,7 @@ def download(
 def list_messages(
     account_id: str, mailbox: Mailbox, page_token: str, args: ListArgs
 ) -> message_service_pb2.ListMessagesRequest:
-    """One page of a mailbox."""
+    """Return the request for one page of the messages in a mailbox."""
     request = message_service_pb2.ListMessagesRequest(
         account_id=account_id,
         order=message_pb2.MessageOrder.ValueType(args.get("order", MessageOrder.UID_ASC)),
@@ -364,7 +377,7 @@ def list_messages(
 
 
 def page_of(reply: message_service_pb2.ListMessagesResponse) -> Page:
-    """The page that a ListMessages answered."""
+    """Convert a ListMessages response to a Page."""
     return Page(
         reply.messages,
         reply.next_page_token,
@@ -380,12 +393,14 @@ Result = TypeVar("Result")
 
 
 def met(served: common_pb2.Served, result: Result) -> Result:
-    """The result of a mutation; raises LevelNotMetError with it if its level was not reached."""
+    """Return `result`, or raise LevelNotMetError with it if too few replicas confirmed the
+    write.
+    """
     if served.level_met == common_pb2.LEVEL_MET_NO:
         raise LevelNotMetError(result=result)
     return result
 
 
 def time_ms(when: datetime | None) -> int:
-    """Milliseconds since 1970; 0 (the leader's time) for None."""
+    """Return a time as milliseconds since 1970. None becomes 0, which selects the leader's time."""
     return 0 if when is None else round(when.timestamp() * 1000)

@@ -1,4 +1,4 @@
-"""Bodies on their way in and out: compressed once by the client, verified when they come back."""
+"""The compression of message bodies before sending, and their verification after receiving."""
 
 from __future__ import annotations
 
@@ -15,23 +15,26 @@ from mailraft.wire import bodies, errors, limits
 
 
 class Packing(NamedTuple):
-    """How bodies are sent: compressed or not, and with which dictionary (mailraft.wire.bodies)."""
+    """The compression settings for outgoing bodies.
+
+    See mailraft.wire.bodies for the dictionaries.
+    """
 
     compress: bool
     dictionary: int = bodies.NO_DICTIONARY
 
 
 def encode(raw: bytes, packing: Packing) -> delivery_pb2.Content:
-    """The content of one message, as encode_into makes it."""
+    """Return a new Content message that holds the raw bytes of a message, compressed if smaller."""
     content = delivery_pb2.Content()
     encode_into(content, raw, packing)
     return content
 
 
 def encode_into(content: delivery_pb2.Content, raw: bytes, packing: Packing) -> None:
-    """Make it hold one message: a zstd frame where that is smaller, else the bytes themselves.
+    """Store the raw bytes of a message in `content`, as a zstd frame if that is smaller.
 
-    Raises MessageTooLargeError above limits.MESSAGE_MAX_BYTES, since no channel would carry it.
+    Raises MessageTooLargeError above limits.MESSAGE_MAX_BYTES, which is too large for one RPC.
     """
     if len(raw) > limits.MESSAGE_MAX_BYTES:
         raise too_large(len(raw))
@@ -49,12 +52,14 @@ def encode_into(content: delivery_pb2.Content, raw: bytes, packing: Packing) -> 
 
 
 def decode(content: delivery_pb2.Content) -> bytes:
-    """The bytes; raises IntegrityError when they are not what the content declares."""
+    """Return the raw bytes of a Content message, or raise IntegrityError if they are corrupt."""
     if not content.HasField("zstd"):
         return content.raw
     zstd = content.zstd
     if zstd.size_bytes > limits.RPC_MAX_BYTES:
-        raise IntegrityError(f"a zstd frame declares {zstd.size_bytes} bytes")
+        raise IntegrityError(
+            f"a zstd frame declares a size of {zstd.size_bytes} bytes, which exceeds the limit"
+        )
     try:
         raw = bodies.open_zstd(zstd.data, zstd.size_bytes, zstd.dictionary)
     except bodies.BodyCorruptError as error:
@@ -65,13 +70,15 @@ def decode(content: delivery_pb2.Content) -> bytes:
 
 
 def verify_sha256(found: bytes, declared: bytes) -> None:
-    """Raises IntegrityError unless both are the same."""
+    """Raise IntegrityError unless a computed SHA-256 digest equals the declared digest."""
     if found != declared:
-        raise IntegrityError(f"SHA-256 is {found.hex()}, not {declared.hex()}")
+        raise IntegrityError(
+            f"the body's SHA-256 is {found.hex()}, but {declared.hex()} was expected"
+        )
 
 
 def too_large(size_bytes: int) -> errors.MessageTooLargeError:
-    """What a message is refused with that no server would take."""
+    """Return the error for a message of `size_bytes` that exceeds the size limit of the servers."""
     max_bytes = limits.UPLOAD_MAX_BYTES
     message = f"the message has {size_bytes} bytes, and the limit is {max_bytes}"
     detail = error_pb2.MessageTooLarge(
@@ -83,10 +90,11 @@ def too_large(size_bytes: int) -> errors.MessageTooLargeError:
 
 
 class Upload:
-    """Bytes on their way out, and where they go on after a stream broke.
+    """The state of one blob upload, including the offset at which it resumes after an interruption.
 
-    data: bytes, or a binary file that can seek, from where it stands to its end; it is read twice,
-    for its hash and to be sent, and never held as a whole.
+    `data` is bytes or a seekable binary file, which is used from its current position to its end. A
+    file is read twice, once for its hash and once for sending, and is never held in memory
+    entirely.
     """
 
     def __init__(
@@ -107,7 +115,7 @@ class Upload:
         )
 
     def measure(self) -> None:
-        """Computes the size and the hash for the header. Raises MessageTooLargeError."""
+        """Compute the size and the hash for the upload header. Raises MessageTooLargeError."""
         sha256, size_bytes = hashlib.sha256(), 0
         self._file.seek(self._start)
         while data := self._file.read(limits.CHUNK_BYTES):
@@ -119,15 +127,15 @@ class Upload:
 
     @property
     def request_id(self) -> bytes:
-        """That of the upload."""
+        """The request id of the upload."""
         return self._header.request_id
 
     def header(self) -> blob_pb2.UploadBlobRequest:
-        """The first message of a stream."""
+        """Return the header message, which starts an upload stream."""
         return blob_pb2.UploadBlobRequest(header=self._header)
 
     def chunks(self) -> Iterator[blob_pb2.UploadBlobRequest]:
-        """The other messages of a stream, read as they are taken."""
+        """Yield the chunk messages from the current offset, reading the data only as needed."""
         self._file.seek(self._start + self._header.offset_bytes)
         left = self._header.size_bytes - self._header.offset_bytes
         while left and (data := self._file.read(min(left, limits.CHUNK_BYTES))):
@@ -136,7 +144,9 @@ class Upload:
             yield blob_pb2.UploadBlobRequest(chunk=chunk)
 
     def go_on(self, error: errors.UploadOffsetMismatchError) -> None:
-        """The next stream begins where the server says; raises `error` if it does not say."""
+        """Continue at the offset that the server reports, or raise `error` if it gives no new
+        offset.
+        """
         detail = error.detail
         if not isinstance(detail, error_pb2.UploadOffsetMismatch):
             raise error
@@ -146,9 +156,10 @@ class Upload:
 
 
 class Download:
-    """What has come of a download, and how to go on with it when its stream breaks.
+    """The state of one blob download, which verifies the data and can resume after an interruption.
 
-    before: bytes right before the asked ones that are here already; they count for the SHA-256.
+    `before` holds bytes that were already received and directly precede the requested range. They
+    are included in the SHA-256 digest.
     """
 
     def __init__(self, request: blob_pb2.DownloadBlobRequest, before: bytes = b"") -> None:
@@ -159,7 +170,7 @@ class Download:
         self.received_bytes = 0
 
     def request(self) -> blob_pb2.DownloadBlobRequest:
-        """Asks for what is missing."""
+        """Return the request for the bytes that have not been received yet."""
         request = blob_pb2.DownloadBlobRequest()
         request.CopyFrom(self._asked)
         request.offset_bytes += self.received_bytes
@@ -169,19 +180,22 @@ class Download:
 
     @property
     def complete(self) -> bool:
-        """Whether all asked bytes are here."""
+        """Whether all requested bytes have been received."""
         return self._header is not None and self.received_bytes == self._wanted_bytes(self._header)
 
     @property
     def state(self) -> str:
-        """The account's state that the bytes were read at; empty before the header came."""
+        """The account state at which the blob was read, or "" before the header has arrived."""
         return "" if self._header is None else self._header.state
 
     def feed(self, part: blob_pb2.DownloadBlobResponse) -> bytes:
-        """The next bytes, or none; raises IntegrityError when they cannot be the right ones."""
+        """Verify one response of the stream and return its data, which is empty for the header.
+
+        Raises IntegrityError if the checksum is wrong or the blob has changed.
+        """
         if part.HasField("header"):
             if self._header is not None and self._header.blob_id != part.header.blob_id:
-                raise IntegrityError("the download went on with another blob")
+                raise IntegrityError("the resumed download returned a different blob")
             self._header = part.header
             return b""
         data = part.chunk.data
@@ -192,12 +206,16 @@ class Download:
         return data
 
     def finish(self) -> None:
-        """Raises IntegrityError unless all is here, and the whole body has its SHA-256."""
+        """Raise IntegrityError if bytes are missing or a complete body has the wrong SHA-256
+        digest.
+        """
         if self._header is None:
             raise IntegrityError("the download has no header")
         wanted = self._wanted_bytes(self._header)
         if self.received_bytes != wanted:
-            raise IntegrityError(f"{self.received_bytes} bytes came instead of {wanted}")
+            raise IntegrityError(
+                f"the download returned {self.received_bytes} bytes instead of {wanted}"
+            )
         to_the_end = self._asked.offset_bytes + wanted == self._header.size_bytes
         if self._from_start and to_the_end:
             verify_sha256(self._hash.digest(), self._header.sha256)

@@ -1,4 +1,4 @@
-"""Errors of the client itself; those of the server are in mailraft.wire.errors."""
+"""The errors that the client itself raises. The server's errors are in mailraft.wire.errors."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from mailraft.router.core.failures import commit_unknown
 from mailraft.wire import errors
 
-# Fields of requests whose parameter in our methods has another name.
+# This maps request fields to the method parameters that have a different name.
 _PARAMETERS = {
     "source_mailbox_id": "source",
     "target": "to",
@@ -24,13 +24,14 @@ _AROUND = re.compile(r"(read_options|write_options|account|mailbox)\.")
 
 
 class IntegrityError(errors.DataLossError):
-    """The bytes that came are not the bytes that were stored: they were damaged on the way."""
+    """The received bytes differ from the stored bytes, so they were corrupted in transit."""
 
 
 class LevelNotMetError(errors.MailraftError):
-    """The write is committed, but not confirmed by all the replicas that its `ack` asked for.
+    """The write is committed, but fewer replicas confirmed it than its `ack` level requested.
 
-    Do not send it again under a new request_id. `result` is what the call would have returned.
+    Do not send the write again with a new request_id. `result` holds the value that the call would
+    have returned.
     """
 
     def __init__(self, message: str = "", *, result: Any = None) -> None:
@@ -41,10 +42,11 @@ class LevelNotMetError(errors.MailraftError):
 def of_call(
     error: errors.MailraftError, request_id: bytes, *, begun: bool = False
 ) -> errors.MailraftError:
-    """The error of one step of a call as that of the call, which `request_id` repeats as a whole.
+    """Convert the error of one step of a call to the error of the whole call.
 
-    begun: steps before it are done. Then one that did nothing, and may pass, leaves half a call:
-    what became of that is as little known as after COMMIT_UNKNOWN, and is dealt with alike.
+    Field names are replaced with parameter names. `partly_applied` is True if earlier steps have
+    been applied. A temporary error then becomes CommitUnknownError with `request_id`, because the
+    caller must repeat the call with that id to complete it.
     """
     if isinstance(error, errors.BadFieldError):
         field, colon, what = error.message.partition(": ")
@@ -58,6 +60,6 @@ def of_call(
 
 
 def _parameter(field: str) -> str:
-    """What the caller of a method wrote where the request has this field."""
+    """Return the name of the client method's parameter that corresponds to a request field."""
     inner = _AROUND.sub("", field, count=1)
     return re.sub(r"\w+", lambda name: _PARAMETERS.get(name[0], name[0]), inner)

@@ -1,4 +1,4 @@
-"""Request ids: UUIDv7 (RFC 9562 section 5.7), which Python 3.11 cannot make by itself."""
+"""The generation of request ids as UUIDv7 (RFC 9562, section 5.7), which Python 3.11 lacks."""
 
 from __future__ import annotations
 
@@ -11,21 +11,20 @@ from email.utils import parsedate_to_datetime
 
 from mailraft.wire import limits
 
-_RANDOM_BITS = 74  # rand_a (12) and rand_b (62), one counter that starts anywhere
+_RANDOM_BITS = 74  # rand_a (12) and rand_b (62) form one randomly seeded counter.
 _RANDOM_BYTES = 10
-# The first Received field, folded lines and all, within so much of a mail.
+# This matches the first Received field with its folded lines, within the first _HEADER_BYTES.
 _RECEIVED = re.compile(rb"^Received:((?:[^\r\n]|\r?\n[ \t])*)", re.IGNORECASE | re.MULTILINE)
 _HEADER_BYTES = 64 * 1024
-# The store refuses ids that are older or newer; a clock may be a little off.
+# The store rejects ids outside its time window. The margins allow for clock skew.
 _TRIED_S = limits.REQUEST_ID_WINDOW_MS / 1000 - 3_600
 _AHEAD_S = limits.REQUEST_ID_FUTURE_MS / 1000 - 60
-_STEP_BYTES = 4  # how far the counter goes within a millisecond: below 2^32, so not to be guessed
+_STEP_BYTES = 4  # Within a millisecond, the counter grows by a random step of this size.
 
 
 class RequestIds:
-    """Makes request ids that rise strictly within the process, also while its clock goes back.
-
-    Usable from several threads.
+    """A thread-safe generator of strictly increasing request ids, even if the clock goes
+    backwards.
     """
 
     def __init__(self) -> None:
@@ -34,13 +33,13 @@ class RequestIds:
         self._counter = 0
 
     def next(self) -> bytes:
-        """16 bytes, above all that were made before."""
+        """Return a 16-byte request id that is greater than all previous ids of this generator."""
         now_ms = time.time_ns() // 1_000_000
         with self._lock:
             if now_ms > self._time_ms:
                 self._time_ms = now_ms
                 self._counter = int.from_bytes(os.urandom(_RANDOM_BYTES)) >> 6
-            else:  # RFC 9562 section 6.2, method 2
+            else:  # See RFC 9562, section 6.2, method 2.
                 self._counter += 1 + int.from_bytes(os.urandom(_STEP_BYTES))
                 if self._counter >> _RANDOM_BITS:
                     self._time_ms += 1
@@ -54,9 +53,12 @@ def _uuid7(time_ms: int, counter: int) -> bytes:
 
 
 def following_id(first: bytes, number: int) -> bytes:
-    """The request id of the `number`-th command of a call; 0: the first one's own.
+    """Return the request id of step `number` of a multi-step call.
 
-    The same whenever the call is repeated, and of the same time, so in the same window.
+    Step 0 uses `first` itself.
+
+    The id is deterministic, so a retried call uses the same ids. It has the timestamp of `first`,
+    so it stays in the same idempotency window.
     """
     if not number:
         return first
@@ -65,11 +67,13 @@ def following_id(first: bytes, number: int) -> bytes:
 
 
 def id_of_mail(raw: bytes, *more: str) -> bytes:
-    """The request id of a mail that a mail server brings: the same when it brings it again, not
-    knowing whether the first time counted. more: what sets deliveries of one mail apart.
+    """Return a request id for a message from an MTA that is the same each time the MTA retries.
 
-    Its time is that of the newest Received field, which mail servers keep while they try. A mail
-    without one gets a new id each time.
+    This makes the delivery idempotent when the MTA does not know whether an earlier attempt
+    succeeded. `more` distinguishes separate deliveries of the same message.
+
+    The id's timestamp comes from the newest Received field, which an MTA does not change between
+    retries. A message without that field gets a new id each time.
     """
     return id_of_digest(hashlib.sha256(raw).digest(), _received_s(raw[:_HEADER_BYTES]), *more)
 
@@ -97,5 +101,5 @@ def _received_s(header: bytes) -> float | None:
         return None
 
 
-# One for the process, so that the ids of all clients in it rise.
+# The process has one generator, so that the ids of all its clients increase together.
 request_ids = RequestIds()

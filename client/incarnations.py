@@ -1,4 +1,4 @@
-"""Incarnations tell apart accounts that had the same id at different times."""
+"""Incarnations, which distinguish accounts that had the same id at different times."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from mailraft.wire import errors, tokens
 
 @functools.lru_cache(maxsize=4096)
 def incarnation_of(state: str) -> str:
-    """Returns the Account.incarnation of the account that a state or an etag belongs to.
+    """Return the Account.incarnation of the account that a state or an etag belongs to.
 
     Raises ValueError for any other string.
     """
@@ -19,7 +19,7 @@ def incarnation_of(state: str) -> str:
 
 
 def with_incarnation(account: account_pb2.Account) -> account_pb2.Account:
-    """Fills in Account.incarnation, which nodes before 0.5.0 do not send."""
+    """Return the account with its incarnation filled in, which nodes before 0.5.0 do not send."""
     if account.etag and not account.incarnation:
         account.incarnation = incarnation_of(account.etag)
     return account
@@ -27,30 +27,31 @@ def with_incarnation(account: account_pb2.Account) -> account_pb2.Account:
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """The incarnation that a client requires of one account."""
+    """The incarnation that a client view requires an account to have."""
 
     account_id: str
     incarnation: str
 
     @property
     def first_state(self) -> str:
-        """A state that precedes every state of the incarnation."""
+        """A state that precedes every state of the required incarnation."""
         return tokens.encode_state(tokens.State(*tokens.decode_incarnation(self.incarnation), 0))
 
     def admits(self, state: str) -> bool:
-        """Returns whether a state is empty or belongs to the incarnation."""
+        """Return True if a state is empty or belongs to the required incarnation."""
         return not state or incarnation_of(state) == self.incarnation
 
     def check(self, state: str) -> None:
-        """Raises AccountNotFoundError for a state of another incarnation.
+        """Raise AccountNotFoundError if a state belongs to another incarnation.
 
-        Nodes before 0.5.0 ignore the precondition, so the client checks their replies.
+        Nodes before 0.5.0 ignore the incarnation precondition, so the client checks their
+        responses.
         """
         if not self.admits(state):
             raise errors.AccountNotFoundError(_DELETED)
 
     def apply(self, options: common_pb2.ReadOptions, *, explicit_min_state: bool) -> None:
-        """Adds the precondition to the options of a read."""
+        """Add the incarnation precondition to the options of a read."""
         options.incarnation = self.incarnation
         if not explicit_min_state and not self.admits(options.min_state):
             # The session has seen another incarnation. Only a quorum knows which one is current.
@@ -58,7 +59,7 @@ class Guard:
             options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
 
     def filter(self, event: change_pb2.WatchResponse) -> change_pb2.WatchResponse:
-        """Replaces a change of another incarnation with the end of the subscription."""
+        """Return a watch event unchanged, or an `end` event if it is about another incarnation."""
         if event.account_id != self.account_id or self.admits(event.change.state):
             return event
         ended = change_pb2.WatchResponse(account_id=self.account_id)

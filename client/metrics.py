@@ -1,8 +1,11 @@
-"""A client's own figures for Prometheus: how well its calls coalesce. Needs prometheus-client.
+"""Prometheus metrics about a client's batching and retries.
 
-from mailraft.client import AsyncClient, metrics
+This module needs prometheus-client.
 
-metrics.register(mail)
+Example:
+    from mailraft.client import metrics
+
+    metrics.register(mail)
 """
 
 from __future__ import annotations
@@ -14,8 +17,8 @@ from mailraft.router.aio.collector import DispatchCollector
 
 
 def register(client: AsyncClient, registry: CollectorRegistry = REGISTRY) -> None:
-    """Register the metrics of this client: one client a registry.
+    """Register the metrics of a client with a Prometheus registry.
 
-    Raises ValueError when another one is registered there.
+    Raises ValueError if another client is already registered with that registry.
     """
     registry.register(DispatchCollector(lambda: client._transport.dispatcher, "mailraft_client"))

@@ -1,4 +1,7 @@
-"""Notes in the session what replies, errors and events show: later reads show no less."""
+"""Functions that record account states from errors, listings and events in the session.
+
+Later reads in the session then return at least those states.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +11,13 @@ from mailraft.wire import errors, tokens
 
 
 def failed(session: Session, account_id: str, since: str, error: errors.MailraftError) -> None:
-    """An error of a call about an account. since: a state that the replica had to have."""
+    """Update the session with the information in the error of a call about an account.
+
+    `since` is an account state that the serving replica was required to have reached.
+    """
     if isinstance(error, errors.StateTooOldError):
-        # Another life of it, or one without the changes that were asked for. Which state reads have
-        # to show now is for a quorum to say.
+        # The account has a new incarnation, or has lost the requested changes. Only a quorum read
+        # can determine its current state.
         session.deleted(account_id)
     elif isinstance(error, errors.AccountNotFoundError) and since:
         session.deleted(account_id, since)
@@ -22,12 +28,14 @@ def failed(session: Session, account_id: str, since: str, error: errors.Mailraft
 
 
 def listed(session: Session, account: account_pb2.Account) -> None:
-    """An account in a list, which has no state of its own."""
+    """Update the session from an account in a listing, deriving the state from the account's
+    etag.
+    """
     session.observe(account.account_id, _state_of_etag(account.etag, account.highest_modseq))
 
 
 def watched(session: Session, since: str, event: change_pb2.WatchResponse) -> None:
-    """An event of a watch whose last state was `since`."""
+    """Update the session from a watch event. `since` is the last state that the watch had seen."""
     if event.HasField("end"):
         failed(session, event.account_id, since, errors.by_reason(event.end.reason))
     else:
@@ -35,16 +43,16 @@ def watched(session: Session, since: str, event: change_pb2.WatchResponse) -> No
 
 
 def followed(session: Session, response: change_pb2.WatchShardResponse) -> None:
-    """Changes in a shard, those of an account in their order."""
+    """Update the session with the last state of each account in a WatchShard response."""
     last = {each.account_id: each.state for each in response.changes}
     for account_id, state in last.items():  # tidy: a plain dict
         session.observe(account_id, state)
 
 
 def _state_of_etag(etag: str, modseq: int = 0) -> str:
-    """The state at which an object got its etag, or a later one of that life; empty: not known."""
+    """Return the account state in an etag, advanced to at least `modseq`, or "" if it has none."""
     try:
         state = tokens.decode_etag(etag)
-    except ValueError:  # of a newer server, or of what is in no account
+    except ValueError:  # The etag has a newer format, or its object is not in an account.
         return ""
     return tokens.encode_state(state._replace(modseq=max(state.modseq, modseq)))

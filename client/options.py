@@ -1,6 +1,7 @@
-"""What a call may ask for, by keyword: how fresh a read is, how durable a write, until when.
+"""The keyword options of client calls: read consistency, write durability and the deadline.
 
-Every read takes ReadArgs and every mutation WriteArgs, so these words mean the same everywhere.
+Every read accepts ReadArgs and every mutation accepts WriteArgs, so a keyword has the same meaning
+in all methods.
 """
 
 from __future__ import annotations
@@ -16,37 +17,46 @@ from mailraft.v1 import common_pb2, message_pb2, search_pb2
 
 
 class Consistency(enum.IntEnum):
-    """How fresh a read must be. A level that cannot be met is refused, never lowered."""
+    """The read consistency level.
+
+    A read whose level cannot be met fails and is never downgraded.
+    """
 
     LINEARIZABLE = common_pb2.CONSISTENCY_LINEARIZABLE
-    """Everything that was acknowledged before the read began."""
+    """The read sees every write that was acknowledged before it began."""
     QUORUM = common_pb2.CONSISTENCY_QUORUM
-    """The freshest of `replicas` replicas (0: a majority); works without a leader."""
+    """The read uses the most recent of `replicas` replicas (0: a majority) and needs no leader."""
     SESSION = common_pb2.CONSISTENCY_SESSION
-    """At least what this client's session wrote or read, from any replica. The default."""
+    """Any replica serves the read, with at least what the session has seen. This is the default."""
     BOUNDED = common_pb2.CONSISTENCY_BOUNDED
-    """At most `max_staleness_ms` old, from any replica."""
+    """Any replica serves the read, with data that is at most `max_staleness_ms` old."""
     LOCAL = common_pb2.CONSISTENCY_LOCAL
-    """Some committed prefix, from any replica; `served.age_ms` says how old."""
+    """Any replica serves the read from its committed data, whose age is in `served.age_ms`."""
 
 
 class Ack(enum.IntEnum):
-    """How durable a write must be before it is answered. With too few replicas: refused."""
+    """The write acknowledgement level: how durable a write must be before the call returns.
+
+    A write is rejected if too few replicas are available for its level.
+    """
 
     ACCEPTED = common_pb2.ACK_LEVEL_ACCEPTED
-    """On the leader's disk, may be lost with it. Must be allowed by the cluster's settings."""
+    """The write is on the leader's disk and can be lost with it.
+
+    The cluster must allow this level.
+    """
     QUORUM = common_pb2.ACK_LEVEL_QUORUM
-    """On disk on a majority and applied at the leader. The cluster's usual default."""
+    """The write is on a majority of disks and applied at the leader. This is the usual default."""
     REPLICAS = common_pb2.ACK_LEVEL_REPLICAS
-    """QUORUM, and on disk on `replicas` voters."""
+    """The write meets QUORUM and is on the disks of `replicas` voters."""
     EACH_ZONE = common_pb2.ACK_LEVEL_EACH_ZONE
-    """QUORUM, and on disk in every zone of the shard."""
+    """The write meets QUORUM and is on disk in every zone of the shard."""
     ALL = common_pb2.ACK_LEVEL_ALL
-    """QUORUM, and on disk on every voter."""
+    """The write meets QUORUM and is on the disk of every voter."""
 
 
 class MailboxRole(enum.IntEnum):
-    """What a mailbox is for (RFC 6154, RFC 8621 section 2): one of a role in an account."""
+    """The special use of a mailbox (RFC 6154; RFC 8621, section 2), unique within an account."""
 
     NONE = common_pb2.MAILBOX_ROLE_UNSPECIFIED
     INBOX = common_pb2.MAILBOX_ROLE_INBOX
@@ -65,20 +75,28 @@ class MailboxRole(enum.IntEnum):
 
 
 class MessageView(enum.IntEnum):
-    """How much of a message a reply has."""
+    """The set of message fields that a response includes."""
 
     BASIC = message_pb2.MESSAGE_VIEW_BASIC
-    """All but `derived`: the cheapest, enough to synchronise."""
+    """This view has all fields except `derived`.
+
+    It is the cheapest and suffices for synchronizing.
+    """
     ENVELOPE = message_pb2.MESSAGE_VIEW_ENVELOPE
-    """And `derived`, without preview and has_attachment."""
+    """This view adds `derived` to BASIC, but without preview and has_attachment."""
     FULL = message_pb2.MESSAGE_VIEW_FULL
-    """All of `derived`."""
+    """This view adds all of `derived` to BASIC."""
     HEADER = message_pb2.MESSAGE_VIEW_HEADER
-    """BASIC, the raw `header` and `crlf_size_bytes`; in get_message and get_messages only."""
+    """This view adds `header` and `crlf_size_bytes` to BASIC, in get_message and get_messages
+    only.
+    """
 
 
 class MessageOrder(enum.IntEnum):
-    """Orders of a mailbox's messages; all cost the same anywhere in it."""
+    """The sort order of a mailbox listing.
+
+    A page costs the same in any order and at any position.
+    """
 
     UID_ASC = message_pb2.MESSAGE_ORDER_UID_ASC
     UID_DESC = message_pb2.MESSAGE_ORDER_UID_DESC
@@ -87,7 +105,7 @@ class MessageOrder(enum.IntEnum):
 
 
 class ObjectType(enum.IntEnum):
-    """Kinds of object whose changes can be listed and watched."""
+    """The types of object whose changes can be listed and watched."""
 
     ACCOUNT = common_pb2.OBJECT_TYPE_ACCOUNT
     MAILBOX = common_pb2.OBJECT_TYPE_MAILBOX
@@ -96,90 +114,117 @@ class ObjectType(enum.IntEnum):
 
 
 class ReadLevel(TypedDict, total=False):
-    """How fresh reads must be: of a call, or of all reads of a client that say nothing else."""
+    """The consistency options of one read, or the default options for all reads of a client."""
 
     consistency: Consistency
-    """Default: the client's, else SESSION."""
+    """The read consistency level. The default is the client's level, or else SESSION."""
     replicas: int
-    """With Consistency.QUORUM: how many replicas are asked. Default: a majority."""
+    """The number of replicas that a Consistency.QUORUM read consults. The default is a majority."""
     max_staleness_ms: int
-    """With Consistency.BOUNDED: the greatest age, 1 to 3,600,000 milliseconds."""
+    """The maximum data age for a Consistency.BOUNDED read, from 1 to 3,600,000 milliseconds."""
 
 
 class ReadArgs(ReadLevel, total=False):
-    """Keywords of every read about an account."""
+    """The keyword options that every read about an account accepts."""
 
     min_state: str
-    """Show at least this state of the account; default with SESSION: the session's."""
+    """The oldest account state that the read may return.
+
+    With SESSION, it defaults to the session's.
+    """
     replica: int
-    """Serve at the replica with this id and at no other (ReplicaNotFound). Default: any."""
+    """The id of the only replica that may serve the read.
+
+    An unknown id raises ReplicaNotFoundError.
+    """
     deadline_s: float
-    """Seconds for the call with all its retries. Default: the client's."""
+    """The time limit of the call in seconds, including retries. The default is the client's."""
 
 
 class ListArgs(ReadArgs, total=False):
-    """Keywords of list_messages and iter_messages."""
+    """The keyword options of list_messages and iter_messages."""
 
     order: MessageOrder
-    """Default: UID_ASC."""
+    """The sort order of the messages. The default is UID_ASC."""
     page_size: int
-    """How many messages at most a page, up to 1,000. Default: 100."""
+    """The maximum number of messages per page, up to 1,000. The default is 100."""
     view: MessageView
-    """Default: BASIC."""
+    """The message fields to return. The default is BASIC."""
     only: search_pb2.MessageFilter
-    """Only these; by what the message's own record holds (FilterUnsupportedError). Default: all."""
+    """A filter that the listed messages must match.
+
+    By default, all messages are listed.
+
+    It may use only fields of the message's own record; otherwise FilterUnsupportedError is raised.
+    """
     start_uid: int
-    """With an order by UID: where the first page begins. Default: at the order's first."""
+    """The UID at which the first page starts, if the order is by UID.
+
+    The default is the first UID.
+    """
     uid_validity: int
-    """If not 0, the mailbox must have it (UidValidityMismatchError)."""
+    """The UIDVALIDITY that the mailbox must have, or 0.
+
+    A mismatch raises UidValidityMismatchError.
+    """
 
 
 class SearchArgs(ReadArgs, total=False):
-    """Keywords of search_messages and iter_search."""
+    """The keyword options of search_messages and iter_search."""
 
     sort: Sequence[search_pb2.SortKey]
-    """At most 4. Default: by received time, newest first."""
+    """Up to four sort keys. By default, results are sorted by received time, newest first."""
     page_size: int
-    """How many messages at most a page, up to 1,000. Default: 100."""
+    """The maximum number of messages per page, up to 1,000. The default is 100."""
     view: MessageView
-    """Default: BASIC."""
+    """The message fields to return. The default is BASIC."""
 
 
 class WriteLevel(TypedDict, total=False):
-    """How durable writes must be: of a call, or of all of a client's that say nothing else."""
+    """The durability options of one write, or the default options for all writes of a client."""
 
     ack: Ack
-    """Default: the client's, else the cluster's."""
+    """The write acknowledgement level. The default is the client's level, or else the cluster's."""
     replicas: int
-    """With Ack.REPLICAS: how many voters, a majority or more."""
+    """The number of voters that must store an Ack.REPLICAS write.
+
+    It must be at least a majority.
+    """
 
 
 class WriteArgs(WriteLevel, total=False):
-    """Keywords of every mutation."""
+    """The keyword options that every mutation accepts."""
 
     if_in_state: str
-    """Do it only if the account is still at exactly this state (StateMismatch)."""
+    """The exact state that the account must be in. A mismatch raises StateMismatchError."""
     request_id: bytes
-    """16 bytes, a UUIDv7. Default: a new one, kept over all retries of the call. Give your own to
-    repeat a call in another process, or after a crash: within 7 days it is done once."""
+    """The idempotency key of the mutation, which is a 16-byte UUIDv7.
+
+    By default, a new id is generated and kept for all retries of the call. Pass your own id to
+    retry in another process or after a crash. Within 7 days, the mutation takes effect only once.
+    """
     deadline_s: float
-    """Seconds for the call with all its retries. Default: the client's."""
+    """The time limit of the call in seconds, including retries. The default is the client's."""
 
 
 Client = TypeVar("Client")
 
 
 def refuse_unknown(given: Iterable[str], known: Collection[str], where: str) -> None:
-    """Raises TypeError for a word that is not known, with the one that was probably meant."""
+    """Raise TypeError for a keyword that is not in `known`, and suggest the closest known one."""
     for word in given:
         if word not in known:
             near = difflib.get_close_matches(word, sorted(known), 1)
-            hint = f"did you mean {near[0]!r}?" if near else f"it takes {', '.join(sorted(known))}"
+            hint = (
+                f"did you mean {near[0]!r}?"
+                if near
+                else f"the valid keywords are {', '.join(sorted(known))}"
+            )
             raise TypeError(f"{where} got an unexpected keyword argument {word!r}: {hint}")
 
 
 def checks_options(client: type[Client]) -> type[Client]:
-    """Makes methods with `**args` refuse other words than their options, as Python does without."""
+    """Decorate a client class so that its methods with `**args` reject unknown keywords."""
     for name, method in inspect.getmembers(client, inspect.isfunction):
         kind = str(method.__annotations__.get("args", ""))
         if kind.startswith("Unpack["):
@@ -203,5 +248,5 @@ def _checked(method: Callable[..., Any], options: type) -> Callable[..., Any]:
         refuse_unknown(args, known, where)
         return method(*values, **args)
 
-    # A coroutine function stays one: mocks are made by that.
+    # A coroutine function must remain one, because mock libraries inspect that property.
     return awaited if inspect.iscoroutinefunction(method) else called

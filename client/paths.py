@@ -1,4 +1,4 @@
-"""Mailboxes by their paths, as people write them: Archive/2026. Pure."""
+"""Pure functions for mailbox paths as users write them, such as Archive/2026."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from mailraft.client.options import MailboxRole
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import errors
 
-SEPARATOR = "/"  # for people alone: the store has none, and a name may have it
+SEPARATOR = "/"  # This is only for users. The store has no separator, and names may contain it.
 LEVELS_MAX = 16
 
 
 def paths(mailboxes: Sequence[mailbox_pb2.Mailbox]) -> dict[str, str]:
-    """The path of each of an account's mailboxes, by its id."""
+    """Return the path of each mailbox of an account as a string, by mailbox id."""
     return {key: SEPARATOR.join(names) for key, names in split_paths(mailboxes).items()}
 
 
@@ -25,7 +25,7 @@ def split_paths(mailboxes: Sequence[mailbox_pb2.Mailbox]) -> dict[str, tuple[str
     found = {}
     for mailbox in mailboxes:
         names, above = [mailbox.name], by_id.get(mailbox.parent_id)
-        # They were read page by page: one that was moved meanwhile may seem to be below itself.
+        # The mailboxes were read in pages, so a concurrent move can appear as a cycle.
         while above is not None and len(names) < LEVELS_MAX:
             names.append(above.name)
             above = by_id.get(above.parent_id)
@@ -34,10 +34,10 @@ def split_paths(mailboxes: Sequence[mailbox_pb2.Mailbox]) -> dict[str, tuple[str
 
 
 def find(mailboxes: Sequence[mailbox_pb2.Mailbox], named: str) -> mailbox_pb2.Mailbox:
-    """The mailbox that somebody means: INBOX in any case, a path, an id, or a role as `trash`.
+    """Return the mailbox that a user means by INBOX, a path, an id, or a role such as `trash`.
 
-    Where no path is the same, one that differs in case alone will do. Raises MailboxNotFoundError,
-    and BadFieldError where two would do.
+    If no path matches exactly, a case-insensitive match is used. Raises MailboxNotFoundError, or
+    BadFieldError if several mailboxes match.
     """
     known = paths(mailboxes)
     alike = _folded(named)
@@ -54,7 +54,7 @@ def find(mailboxes: Sequence[mailbox_pb2.Mailbox], named: str) -> mailbox_pb2.Ma
             return found[0]
         if found:
             which = " or ".join(f"{known[each.id]} ({each.id})" for each in found)
-            raise errors.BadFieldError(f"{named!r} may be {which}: give the id")
+            raise errors.BadFieldError(f"{named!r} is ambiguous and may be {which}: give the id")
     spellings = {_folded(path): path for path in known.values()}
     near = difflib.get_close_matches(alike, spellings, 1)
     hint = f": did you mean {spellings[near[0]]!r}?" if near else ""

@@ -1,4 +1,4 @@
-"""What calls take and return where one message of mailraft.v1 does not say it."""
+"""The argument and result types of the client that are not protobuf messages."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from mailraft.wire import errors
 
 @dataclass(frozen=True, slots=True)
 class Recipient:
-    """Whom a mail is for, where the account's id alone does not say enough.
+    """A recipient of a delivery that needs more options than a plain account id.
 
-    mailboxes: as in AsyncClient ("INBOX", a role or an id), none: the INBOX. keywords: besides
-    those of the delivery. blob_id: bytes of this account instead of the delivery's.
+    `mailboxes` lists the target mailboxes as ids, roles or "INBOX"; the default is the INBOX.
+    `keywords` are set in addition to those of the delivery. `blob_id` names a blob uploaded to this
+    account, which is delivered instead of the delivery's bytes.
     """
 
     account_id: str
@@ -30,10 +31,11 @@ class Recipient:
 
 @dataclass(frozen=True, slots=True)
 class NewMessage:
-    r"""A message to append. internal_time: None for the leader's time; one without a zone is local.
+    r"""A message to append to a mailbox, given by exactly one of `raw` and `blob_id`.
 
-    deleted: with \Deleted set. Exactly one of raw and blob_id. uid: the one that it had on
-    another server, at least the mailbox' uid_next; 0: the next one.
+    `internal_time` defaults to the leader's current time, and a naive datetime is taken as local
+    time. `deleted` sets the \Deleted flag. `uid` preserves the UID from another server and must be
+    at least the mailbox's uid_next; 0 assigns the next UID.
     """
 
     raw: bytes = b""
@@ -46,9 +48,11 @@ class NewMessage:
 
 @dataclass(frozen=True, slots=True)
 class RecipientReceipt:
-    """What became of a mail for one recipient: delivered if `error` is None.
+    """The result of a delivery for one recipient.
 
-    Under Ack.ACCEPTED the ids, memberships and state are not known yet, and empty.
+    The message was delivered if `error` is None.
+
+    With Ack.ACCEPTED, the ids, memberships and state are not known yet and are empty.
     """
 
     account_id: str
@@ -62,15 +66,17 @@ class RecipientReceipt:
 
     @property
     def level_met(self) -> bool:
-        """False if it is committed but not confirmed as far as `ack` asked."""
+        """False if the delivery is committed but fewer replicas confirmed it than `ack`
+        requested.
+        """
         return self.served.level_met != common_pb2.LEVEL_MET_NO
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """What became of one mail, for each recipient in the order of `to`.
+    """The result of delivering one message, with one entry per recipient in the order of `to`.
 
-    request_id: with it the same mail can be delivered again, to the same effect and no other.
+    Repeating the delivery with this `request_id` never creates a duplicate.
     """
 
     request_id: bytes
@@ -78,11 +84,13 @@ class Receipt:
 
     @property
     def failed(self) -> dict[str, errors.MailraftError]:
-        """Account id to error, of those that did not get the mail."""
+        """The error of each recipient that did not receive the message, by account id."""
         return {each.account_id: each.error for each in self.recipients if each.error is not None}
 
     def raise_for_failures(self) -> None:
-        """Raise the first error of a recipient, else LevelNotMetError if a level was not met."""
+        """Raise the first recipient's error, or else LevelNotMetError if a write level was not
+        met.
+        """
         for each in self.recipients:
             if each.error is not None:
                 raise each.error
@@ -93,11 +101,11 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Messages at one state of the account. An empty next_page_token ends the list; a page that
-    is short or empty does not.
+    """One page of messages, all read at the same account state.
 
-    not_found_ids: of get_messages by ids. mailbox_id, uid_validity and total_messages (the filter
-    not applied): of list_messages.
+    Only an empty `next_page_token` marks the end of the results; a short or empty page does not.
+    `not_found_ids` is set by get_messages. `mailbox_id`, `uid_validity` and `total_messages` are
+    set by list_messages, and the total ignores any filter.
     """
 
     messages: Sequence[message_pb2.Message]
@@ -111,7 +119,7 @@ class Page:
 
 
 def receipt_of(delivery: delivery_pb2.Delivery, result: delivery_pb2.DeliveryResult) -> Receipt:
-    """The receipt of a delivery that was answered with this result."""
+    """Return the Receipt for a delivery and the server's result of that delivery."""
     request_id, recipients = delivery.request_id, []
     for asked, answer in zip(delivery.recipients[:], result.recipients[:], strict=True):
         recipients.append(_recipient_receipt(asked.account_id, answer, request_id))
@@ -124,7 +132,7 @@ def with_refused(
     receipt: Receipt | None,
     refused: Mapping[str, errors.MailraftError],
 ) -> Receipt:
-    """A receipt of all in order, where some were refused before the mail was delivered."""
+    """Return a receipt for all recipients in order, including those whose upload was rejected."""
     rest = iter(() if receipt is None else receipt.recipients)
     recipients = tuple(
         RecipientReceipt(each.account_id, of_call(refused[each.account_id], request_id))

@@ -1,4 +1,4 @@
-"""What a client has seen: so that its reads never go back behind its writes or its own reads."""
+"""The session, which provides read-your-writes and monotonic reads across replicas."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ from mailraft.wire import tokens
 
 ACCOUNTS_MAX = 10_000
 _VERSION = "1"
-# Of an account whose last state is not known: below every state of a server.
+# This marks a deleted account whose last state is unknown. It is lower than every real state.
 _GONE = tokens.encode_state(tokens.State(0, 0, 0).end)
 
 
 class Session:
-    """The highest state that was written or read, of each of the last `accounts_max` accounts.
+    """A thread-safe record of the highest state written or read for each recently used account.
 
-    Reads at Consistency.SESSION, the default, show at least that, at whatever replica: read your
-    writes, and monotonic reads. An account that is forgotten (the longest unused one beyond the
-    bound) has neither promise until its next reply. Hand `token` to another client, in another
-    process too, and it goes on where this one is. Usable from several threads.
+    A read at Consistency.SESSION, the default, returns at least that state from any replica. This
+    guarantees read-your-writes and monotonic reads. Beyond `accounts_max` accounts, the least
+    recently used account is forgotten and has neither guarantee until its next response. Pass
+    `token` to another client, even in another process, to continue the session there.
 
-    Of an account that is gone it remembers the end of its life (tokens.State.end), which is above
-    all states that the account had, and below those of a later one of the name.
+    For a deleted account, the session stores the end state of the incarnation (tokens.State.end).
+    That state is higher than all states of the deleted account, and lower than those of a later
+    account with the same id.
     """
 
     def __init__(self, accounts_max: int = ACCOUNTS_MAX) -> None:
@@ -35,14 +36,17 @@ class Session:
 
     @classmethod
     def from_token(cls, token: str, accounts_max: int = ACCOUNTS_MAX) -> Session:
-        """The session that `token` was taken of. Raises ValueError for any other string."""
+        """Return the session that was serialized as `token`.
+
+        Raises ValueError for any other string.
+        """
         try:
             if not token.startswith(_VERSION):
                 raise ValueError
             pairs = json.loads(urlsafe_b64decode(token[len(_VERSION) :]))
             seen = [(str(account_id), str(state)) for account_id, state in pairs]
         except (ValueError, TypeError):
-            raise ValueError("not the token of a session") from None
+            raise ValueError("the string is not a valid session token") from None
         session = cls(accounts_max)
         for account_id, state in seen:
             session.observe(account_id, state)
@@ -50,17 +54,21 @@ class Session:
 
     @property
     def token(self) -> str:
-        """All that is remembered, as a string of letters, digits, '-', '_' and '='."""
+        """The serialized session, as a string of letters, digits, '-', '_' and '='."""
         with self._lock:
             pairs = list(self._states.items())
         return _VERSION + urlsafe_b64encode(json.dumps(pairs).encode()).decode()
 
     def state_of(self, account_id: str) -> str:
-        """The state that reads of this account show at least; empty: any."""
+        """Return the oldest state that a read of the account may return, or "" if any state will
+        do.
+        """
         return self.at_least(account_id) or ""
 
     def at_least(self, account_id: str) -> str | None:
-        """As state_of; None if it is_gone."""
+        """Return the minimum state for reads of an account, like state_of, or None if it was
+        deleted.
+        """
         with self._lock:
             state = self._states.get(account_id, "")
             if state:
@@ -68,7 +76,9 @@ class Session:
         return None if _is_end(state) else state
 
     def observe(self, account_id: str, state: str) -> None:
-        """Remember a state from a reply, unless a higher one is remembered or it is empty."""
+        """Record an account state from a response, unless it is empty or lower than the known
+        state.
+        """
         if not state:
             return
         with self._lock:
@@ -78,15 +88,15 @@ class Session:
             self._keep(account_id)
 
     def deleted(self, account_id: str, state: str = "") -> None:
-        """Remember that the account is gone: there is no state to wait for, and a replica that is
-        behind would still show it.
+        """Record that an account was deleted, so that reads avoid lagging replicas that still have
+        it.
 
-        state: the last one that it had, or any; then only states of a later account of that name
-        count. Without it any state does.
+        `state` is any state of the deleted account. If it is given, only a state of a later account
+        with the same id clears the record. Otherwise any state clears it.
         """
         try:
             end = tokens.encode_state(_decoded(state).end) if state else ""
-        except ValueError:  # of a newer server
+        except ValueError:  # The state has the format of a newer server.
             end = ""
         if end:
             self.observe(account_id, end)
@@ -96,7 +106,7 @@ class Session:
             self._keep(account_id)
 
     def is_gone(self, account_id: str) -> bool:
-        """Whether it was deleted, and no reply has shown it since."""
+        """Return True if the account was deleted and no later response has shown that it exists."""
         with self._lock:
             return _is_end(self._states.get(account_id, ""))
 
@@ -106,7 +116,7 @@ class Session:
             self._states.popitem(last=False)
 
     def forget(self, account_id: str) -> None:
-        """Promise nothing of this account any more."""
+        """Remove an account from the session, which gives up the session guarantees for it."""
         with self._lock:
             self._states.pop(account_id, None)
 
@@ -115,16 +125,16 @@ class Session:
 def _is_end(state: str) -> bool:
     try:
         return bool(state) and _decoded(state).ended
-    except ValueError:  # of a newer server
+    except ValueError:  # The state has the format of a newer server.
         return False
 
 
 def _is_above(state: str, known: str) -> bool:
     try:
         return _decoded(state) > _decoded(known)
-    except ValueError:  # of a newer server, whose states only it can compare: the last one counts
+    except ValueError:  # Only a newer server can compare these states, so the last one wins.
         return True
 
 
-# What is known was new a moment ago.
+# A state is decoded when it arrives and again when the next state is compared with it.
 _decoded = functools.lru_cache(maxsize=1024)(tokens.decode_state)

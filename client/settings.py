@@ -1,4 +1,4 @@
-"""The settings of a client: which servers, which certificate, which deadline."""
+"""The settings of a client: its servers, its credentials and its default options."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from mailraft.client.options import ReadLevel, WriteLevel, refuse_unknown
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
-# A download takes as long as its bytes do; this ends one whose server went silent.
+# This is the default deadline of a stream. It allows for large bodies but ends a stalled transfer.
 STREAM_DEADLINE_S = 300.0
 
 PathLike = str | os.PathLike[str]
@@ -18,7 +18,7 @@ PathLike = str | os.PathLike[str]
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What is left of the arguments of AsyncClient once they are checked."""
+    """The validated constructor arguments of a client."""
 
     targets: tuple[str, ...]
     credentials: AnyCredentials
@@ -41,14 +41,18 @@ class Settings:
         writes: WriteLevel | None = None,
         zone: str = "",
     ) -> Settings:
-        """Raises ValueError for what can never work, TypeError for a level of another name."""
+        """Validate the constructor arguments of a client and return them as settings.
+
+        Raises ValueError for an invalid value, and TypeError for an unknown key in `reads` or
+        `writes`.
+        """
         targets = (target,) if isinstance(target, str) else tuple(target)
         if not targets:
-            raise ValueError("at least one target is needed, host:port of a router or node")
+            raise ValueError("at least one target is required: the host:port of a router or node")
         if (certs is None) != insecure:
-            raise ValueError("either certs or insecure=True is needed, and not both")
+            raise ValueError("exactly one of certs and insecure=True is required")
         if deadline_s <= 0:
-            raise ValueError("deadline_s is to be above 0")
+            raise ValueError("deadline_s must be above 0")
         refuse_unknown(reads or (), ReadLevel.__annotations__, "reads")
         refuse_unknown(writes or (), WriteLevel.__annotations__, "writes")
         identity = Insecure() if certs is None else Credentials(Path(certs), name)

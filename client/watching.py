@@ -1,4 +1,4 @@
-"""What a watch knows between two streams: each account's last state, a shard's cursor."""
+"""The state that lets a watch resume on a new stream: account states, or a shard's cursor."""
 
 from __future__ import annotations
 
@@ -15,19 +15,22 @@ PAUSE_MAX_S = 5.0
 
 
 class WatchList:
-    """The accounts of one watch, which may change while it runs. Usable from any thread."""
+    """A thread-safe set of accounts for one watch, which can be changed while the watch runs."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._changes: dict[str, str | None] = {}  # the state to go on from; None: remove it
+        self._changes: dict[str, str | None] = {}  # The value is a start state, or None to remove.
         self._wake: Callable[[], object] | None = None
 
     def add(self, account_id: str, since_state: str = "") -> None:
-        """Watch it too, from that state or from now on. One that is watched goes on as it is."""
+        """Start watching an account from `since_state`, or from now.
+
+        A watched account is unaffected.
+        """
         self._change(account_id, since_state)
 
     def remove(self, account_id: str) -> None:
-        """Watch it no more. Events that are on their way may still come."""
+        """Stop watching an account. Events that are already in transit may still arrive."""
         self._change(account_id, None)
 
     def _change(self, account_id: str, state: str | None) -> None:
@@ -43,48 +46,48 @@ class WatchList:
 
 
 class _Retried:
-    """How long to wait before another stream."""
+    """The exponential backoff between the streams of one watch."""
 
     def __init__(self) -> None:
         self._failures = 0
 
     def failed(self, error: errors.MailraftError) -> None:
-        """A stream broke; raises the error if another one would break the same way."""
+        """Record that a stream has failed, and raise the error again if it is permanent."""
         passing = errors.UnavailableError | errors.OverloadedError | errors.DeadlineExceededError
         if not isinstance(error, passing):
             raise error
         self._failures += 1
 
     def pause_s(self) -> float:
-        """How long to wait before the next stream: longer with each failure in a row."""
+        """Return the pause before the next stream, which grows with each consecutive failure."""
         if not self._failures:
             return 0.0
         return min(PAUSE_MAX_S, PAUSE_FIRST_S * (1 << min(self._failures - 1, 10)))
 
 
 class WatchingShard(_Retried):
-    """The cursor that the next stream of a shard begins at."""
+    """The progress of a shard watch, which is the cursor at which its next stream starts."""
 
     def __init__(self, shard: int, cursor: str) -> None:
         super().__init__()
         self._shard, self._cursor = shard, cursor
 
     def request(self) -> change_pb2.WatchShardRequest:
-        """What to ask on a new stream."""
+        """Return the request that opens a new stream at the current cursor."""
         return change_pb2.WatchShardRequest(shard=self._shard, cursor=self._cursor)
 
     def take(self, response: change_pb2.WatchShardResponse) -> None:
-        """The caller gets it."""
+        """Advance the cursor to that of a response that is passed to the caller."""
         self._cursor = response.cursor
         self._failures = 0
 
     def ended(self) -> None:
-        """A stream ended without an error."""
+        """Record that a stream ended without an error, which also increases the backoff."""
         self._failures += 1
 
 
 class Watching(_Retried):
-    """Decides which events the caller gets and what is subscribed again. Does no I/O."""
+    """The progress of an account watch, which filters events and resubscribes after a failure."""
 
     def __init__(
         self,
@@ -93,31 +96,33 @@ class Watching(_Retried):
     ) -> None:
         super().__init__()
         if isinstance(accounts, str):
-            raise TypeError("`accounts` is a list of accounts, not one string")
+            raise TypeError("`accounts` must be a list of accounts, not a single string")
         self._list, self._fixed = WatchList(), True
         if isinstance(accounts, WatchList):
             self._list, self._fixed, accounts = accounts, False, ()
         given = accounts if isinstance(accounts, Mapping) else dict.fromkeys(accounts, "")
-        self.accounts: dict[str, str] = dict(given)  # with the last state that the caller got
+        self.accounts: dict[str, str] = dict(given)  # The value is the last delivered state.
         self.broken = False
         self._types = types
-        self._begun: set[str] = set()  # whose `subscribed` the caller got
-        self._leaving: Counter[str] = Counter()  # removals that the stream has not confirmed
+        self._begun: set[str] = set()  # These accounts have had their `subscribed` event.
+        self._leaving: Counter[str] = Counter()  # These unsubscribes are not confirmed yet.
 
     @property
     def over(self) -> bool:
-        """Whether no event can come any more."""
+        """Whether the watch has a fixed set of accounts and all their subscriptions have ended."""
         return self._fixed and not self.accounts
 
     def requests(self) -> list[change_pb2.WatchRequest]:
-        """What to ask on a new stream."""
+        """Return the requests that subscribe to all watched accounts on a new stream."""
         self.broken = False
         self.more_requests()
         self._leaving.clear()
         return [self._subscription(each) for each in self.accounts]
 
     def more_requests(self) -> list[change_pb2.WatchRequest]:
-        """What to ask on the stream that runs, since the list has changed."""
+        """Apply pending changes of the WatchList, and return the requests for the current
+        stream.
+        """
         found = []
         for account_id, state in self._list._take().items():
             if state is not None and account_id not in self.accounts:
@@ -134,7 +139,9 @@ class Watching(_Retried):
 
     @contextmanager
     def waking(self, wake: Callable[[], object]) -> Iterator[None]:
-        """`wake` is called, in any thread, when there may be more requests."""
+        """Return a context in which `wake` is called, from any thread, when the WatchList
+        changes.
+        """
         self._list._wake = wake
         try:
             yield
@@ -147,9 +154,11 @@ class Watching(_Retried):
         return change_pb2.WatchRequest(account_id=account_id, subscribe=asked)
 
     def take(self, response: change_pb2.WatchResponse) -> bool:
-        """Whether the caller gets this event."""
+        """Update the progress with an event, and return True if the caller should receive the
+        event.
+        """
         account_id = response.account_id
-        if account_id in self._leaving:  # of the old subscription, even if there is a new one
+        if account_id in self._leaving:  # The event belongs to the old subscription.
             self._leaving[account_id] -= response.HasField("end") and not response.end.code
             if not self._leaving[account_id]:
                 del self._leaving[account_id]
@@ -177,5 +186,5 @@ class Watching(_Retried):
                 return False
 
     def ended(self) -> None:
-        """A stream ended without an error."""
+        """Record that a stream ended without an error, which also increases the backoff."""
         self._failures += not self.broken

@@ -1,1 +1,1 @@
-"""AsyncClient, for asyncio. Run tools/gen_sync_client.py after a change: `sync` is made from it."""
+"""The asyncio client. After a change, run tools/gen_sync_client.py to regenerate client/sync."""

@@ -1,4 +1,4 @@
-"""The methods of AsyncClient for accounts."""
+"""The methods of AsyncClient that create, read, update and delete accounts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from mailraft.v1 import (
 
 
 class AccountCalls(Base):
-    """The client methods for accounts."""
+    """The part of the client API that manages accounts."""
 
     async def create_account(
         self,
@@ -30,10 +30,13 @@ class AccountCalls(Base):
         undelete_window_ms: int = 0,
         **args: Unpack[WriteArgs],
     ) -> account_pb2.Account:
-        """Creates an account with its INBOX.
+        """Create an account with its INBOX, and return the account.
 
-        account_id: 1 to 255 bytes of UTF-8, taken as it is. max_bytes, max_messages: the quota,
-        0 for none. attributes: stored, not interpreted. Raises AccountExistsError.
+        `account_id` is 1 to 255 bytes of UTF-8 and is not normalized. `max_bytes` and
+        `max_messages` set the quota; 0 means unlimited. `attributes` are stored but not
+        interpreted.
+
+        Raises AccountExistsError.
         """
         account = calls.account(max_bytes, max_messages, attributes, undelete_window_ms)
         request = account_pb2.CreateAccountRequest(account_id=account_id, account=account)
@@ -41,7 +44,7 @@ class AccountCalls(Base):
         return calls.met(reply.served, with_incarnation(reply.account))
 
     async def get_account(self, account_id: str, **args: Unpack[ReadArgs]) -> account_pb2.Account:
-        """The account with its quota and what is used of it. Raises AccountNotFoundError."""
+        """Return an account with its quota and usage. Raises AccountNotFoundError."""
         request = account_pb2.GetAccountRequest(account_id=account_id)
         reply: account_pb2.GetAccountResponse = await self._read(request, args)
         return with_incarnation(reply.account)
@@ -49,10 +52,12 @@ class AccountCalls(Base):
     async def list_accounts(
         self, *, shards: Sequence[int] = (), page_size: int = 0, **args: Unpack[ReadArgs]
     ) -> AsyncGenerator[account_pb2.Account, None]:
-        """All accounts (of these shards), each once, in no meaningful order, page by page.
+        """Yield every account exactly once, in no particular order.
 
-        The default level is the cluster's: a session is of one account. A shard that cannot be
-        read ends it with that error.
+        `shards` restricts the listing.
+
+        The default read consistency level is the cluster's, because session consistency applies
+        only to single accounts. If a shard cannot be read, the iteration raises that shard's error.
         """
         page_token = ""
         while True:
@@ -83,9 +88,10 @@ class AccountCalls(Base):
         etag: str = "",
         **args: Unpack[WriteArgs],
     ) -> account_pb2.Account:
-        """Changes what is given and leaves the rest; attributes are replaced as a whole.
+        """Update the account fields whose arguments are not None, and return the account.
 
-        etag: do it only if the account still has this one, else EtagMismatchError.
+        `attributes` replaces all existing attributes. If `etag` is given and the account has a
+        different etag, EtagMismatchError is raised and nothing changes.
         """
         values = (max_bytes, max_messages, attributes, undelete_window_ms)
         request = account_pb2.UpdateAccountRequest(
@@ -99,9 +105,11 @@ class AccountCalls(Base):
     async def delete_account(
         self, account_id: str, *, force: bool = False, etag: str = "", **args: Unpack[WriteArgs]
     ) -> None:
-        """Deletes an account; with `force` also all its mail. This cannot be undone.
+        """Delete an account permanently.
 
-        Raises AccountNotFoundError, AccountNotEmptyError, EtagMismatchError.
+        An account that contains messages requires `force`.
+
+        Raises AccountNotFoundError, AccountNotEmptyError or EtagMismatchError.
         """
         request = account_pb2.DeleteAccountRequest(account_id=account_id, force=force, etag=etag)
         reply: account_pb2.DeleteAccountResponse = await self._write(request, args)

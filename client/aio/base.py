@@ -1,4 +1,4 @@
-"""What the calls of AsyncClient share."""
+"""The request handling that all methods of AsyncClient share."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ _packing = functools.cache(Packing)
 
 
 class Base:
-    """Knows the transport and the session; its parts are put together in AsyncClient."""
+    """The base class of the client's method groups, which holds the transport and the session."""
 
     def __init__(self, settings: Settings, session: Session, compress: bool) -> None:
         self._settings, self._session, self._compress = settings, session, compress
         self._transport = Transport(settings)
-        self._guard: Guard | None = None  # set in a view that for_incarnation() returns
+        self._guard: Guard | None = None  # Only views from for_incarnation() set this.
 
     def _guard_of(self, account_id: str) -> Guard | None:
         guard = self._guard
@@ -53,8 +53,9 @@ class Base:
         return options
 
     async def _check_before_write(self, account_id: str, args: WriteArgs) -> None:
-        """Checks the incarnation with a read while the leader may be a node before 0.5.0, which
-        would ignore the precondition of the write.
+        """Verify the account's incarnation with a read, if the leader may be older than 0.5.0.
+
+        Such a leader would ignore the incarnation precondition of the write.
         """
         if self._guard_of(account_id) and (
             self._transport.feature_level < feature_levels.INCARNATIONS
@@ -71,7 +72,9 @@ class Base:
     async def _mailbox_id(
         self, account_id: str, mailbox: calls.Mailbox, args: ReadArgs | WriteArgs
     ) -> str:
-        """For calls that take an id alone: that of the mailbox with this role is looked up."""
+        """Return the id of a mailbox that is given by id or by role, looking up the role if
+        needed.
+        """
         role = calls.role_of(mailbox)
         if role is None:
             return str(mailbox)
@@ -97,18 +100,20 @@ class Base:
         request.request_id = calls.request_id(args)
         request.write_options.CopyFrom(self._write_options(args, request.account_id))
         await self._check_before_write(request.account_id, args)
-        # A leader has every state that a reply ever had.
+        # The leader is at least as up to date as any state in the session.
         return await self._call(request, self._session.state_of(request.account_id), args)
 
     async def _call(self, request: Any, since: str, args: ReadArgs | WriteArgs) -> Any:
-        """The reply; what it or its error shows of the account is noted in the session. since: as
-        noting.failed has it.
+        """Send a request about one account, update the session, and return the response.
+
+        `since` is an account state that the serving replica must have reached. It allows an
+        AccountNotFoundError to be recorded as a deletion.
         """
         guard = self._guard and self._guard_of(request.account_id)
         try:
             reply = await self._send(request, self._deadline_s(args))
         except errors.MailraftError as error:
-            if guard is not None:  # the error says nothing about any other incarnation
+            if guard is not None:  # The error applies only to the guarded incarnation.
                 since = guard.first_state
             noting.failed(self._session, request.account_id, since, error)
             raise of_call(error, getattr(request, "request_id", b"")) from None
@@ -118,18 +123,20 @@ class Base:
         return reply
 
     async def _write_all(self, request: Any, args: WriteArgs) -> Any:
-        """As _write, again for the UIDs that one command did not reach; the replies as one.
+        """Run a mutation that may need several steps for a large UID set, and merge the responses.
 
-        Each goes under a request id of its own that follows from the first: repeated under that,
-        the call finds each step done or does it now, since a step that is done answers as it did,
-        with what comes next. Raises LevelNotMetError if one of them was not confirmed so far.
+        Each step uses a request id that is derived from the first one. A retry of the whole call
+        with that id is therefore safe: a completed step returns its original response, including
+        the remaining UIDs, and the other steps are executed. Raises LevelNotMetError if any step
+        did not reach the requested write acknowledgement level.
         """
         first, whole, unmet = calls.request_id(args), None, False
         for number in range(calls.COMMANDS_MAX):
             request.request_id = following_id(first, number)
             request.write_options.CopyFrom(self._write_options(args, request.account_id))
             if number:
-                request.write_options.if_in_state = ""  # it was, when the first was done
+                # The first step has checked this precondition.
+                request.write_options.if_in_state = ""
             try:
                 await self._check_before_write(request.account_id, args)
                 since = self._session.state_of(request.account_id)
@@ -137,7 +144,7 @@ class Base:
             except errors.MailraftError as error:
                 raise of_call(error, first, begun=number > 0) from None
             unmet = unmet or reply.served.level_met == common_pb2.LEVEL_MET_NO
-            if whole is None and not reply.HasField("remaining"):  # one command, as nearly always
+            if whole is None and not reply.HasField("remaining"):  # Most calls need only one step.
                 whole = reply
                 break
             if whole is None:

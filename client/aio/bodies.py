@@ -1,4 +1,4 @@
-"""AsyncClient: the bytes of messages, and large ones on their way in."""
+"""The methods of AsyncClient that download and upload message bodies."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from mailraft.v1 import blob_pb2
 from mailraft.wire import errors, limits
 
 _PAUSE_S = 0.2
-# What passes: the upload goes on under the same request id, where it got to.
+# After these temporary errors, an upload resumes from its last offset with the same request id.
 _TRANSIENT = (errors.UnavailableError, errors.OverloadedError, errors.DeadlineExceededError)
 
 
 class BodyCalls(Base):
-    """Calls of AsyncClient."""
+    """The part of the client API that transfers the raw bytes of messages."""
 
     async def fetch_body(
         self,
@@ -36,10 +36,10 @@ class BodyCalls(Base):
         length: int | None = None,
         **args: Unpack[ReadArgs],
     ) -> bytes:
-        """The bytes of a message as they were delivered, or `length` of them from `offset` on.
+        """Return the raw bytes of a message, or at most `length` bytes of it starting at `offset`.
 
-        A whole body is compared with its SHA-256; a part's size is. Raises IntegrityError when they
-        differ, MessageNotFoundError, BlobCorruptError.
+        A complete message is verified against its SHA-256 digest, and a range against its expected
+        size. Raises IntegrityError if that check fails, MessageNotFoundError, or BlobCorruptError.
         """
         if length == 0:
             return b""
@@ -69,11 +69,12 @@ class BodyCalls(Base):
         blob_id: str = "",
         **args: Unpack[ReadArgs],
     ) -> AsyncGenerator[bytes, None]:
-        """The bytes as fetch_body, in chunks of at most 256 KiB, each verified by its CRC-32C.
+        """Yield the raw bytes of a message, or of a range of it, in chunks of at most 256 KiB.
 
-        A whole body is also compared with its SHA-256, after its last chunk. An interrupted
-        download goes on where it was. deadline_s is of the whole, by default 300.
-        With the message's blob_id, the bytes can be read for as long as it can be undeleted.
+        Each chunk is verified with its CRC-32C, and a complete message also with its SHA-256 digest
+        after the last chunk. An interrupted download resumes where it stopped. `deadline_s` applies
+        to the whole download and defaults to 300 seconds. With the message's `blob_id`, an expunged
+        message can be read for as long as it can be undeleted.
         """
         if length == 0:
             return
@@ -91,7 +92,8 @@ class BodyCalls(Base):
         download = content.Download(request, before)
         while not download.complete:
             got_bytes, left_s = download.received_bytes, end_s - time.monotonic()
-            # Anew each time: it may go on at a replica that is behind the one that began.
+            # The options are rebuilt each time, because the download may resume at a replica that
+            # lags behind the first one.
             request.read_options.CopyFrom(self._read_options(request.account_id, args))
             try:
                 stream = self._transport.stream(download.request(), left_s)
@@ -116,10 +118,10 @@ class BodyCalls(Base):
     async def get_structure(
         self, account_id: str, message_id: str, **args: Unpack[ReadArgs]
     ) -> blob_pb2.GetStructureResponse:
-        """The MIME parts of a message, each with its place in the bytes: fetch_body with that
-        offset and length brings it, still transfer-encoded.
+        """Return the MIME parts of a message, each with its offset and length in the raw bytes.
 
-        Raises MessageNotFoundError, BlobCorruptError.
+        Calling fetch_body with that offset and length returns the part, still transfer-encoded.
+        Raises MessageNotFoundError or BlobCorruptError.
         """
         request = blob_pb2.GetStructureRequest(account_id=account_id, message_id=message_id)
         reply: blob_pb2.GetStructureResponse = await self._read(request, args)
@@ -133,16 +135,21 @@ class BodyCalls(Base):
         for_request_id: bytes = b"",
         **args: Unpack[WriteArgs],
     ) -> str:
-        """Stores bytes, up to 50 MiB, for messages of this account. Returns their blob id.
+        """Upload a message body of up to 50 MiB to an account, and return its blob id.
 
-        data: bytes, or a binary file that can seek, from where it stands to its end. It is sent in
-        chunks, none ahead of what the servers have stored; one that breaks off goes on where it
-        was, under the same request_id in another process too. The blob is for Recipient.blob_id
-        and NewMessage.blob_id of this account, for 24 hours or as long as a message refers to it.
-        deadline_s: of the whole, by default 300. Raises MessageTooLargeError, OverQuotaError.
+        `data` is bytes or a seekable binary file, which is read from its current position to its
+        end. The data is sent in chunks, with flow control by the servers. An interrupted upload
+        resumes where it stopped, even in another process if the same request_id is used.
+        `deadline_s` applies to the whole upload and defaults to 300 seconds.
 
-        for_request_id: of the delivery or append that will name the blob. A retry of a call that
-        has stored these bytes is then recognized even if the account is full by now.
+        The blob id can be used as Recipient.blob_id or NewMessage.blob_id for this account, for 24
+        hours or for as long as a message refers to the blob.
+
+        `for_request_id` is the request id of the delivery or append that will use the blob. With
+        it, the retry of a call that has already stored these bytes succeeds even if the account is
+        now over quota.
+
+        Raises MessageTooLargeError or OverQuotaError.
         """
         await self._check_before_write(account_id, args)
         options = self._write_options(args, account_id)
@@ -168,9 +175,11 @@ class BodyCalls(Base):
     async def _upload_for(
         self, raw: bytes, to: Sequence[Recipient], args: WriteArgs
     ) -> tuple[list[Recipient], dict[str, errors.MailraftError]]:
-        """Recipients that name a blob each, and those whose accounts took none, with the reason.
+        """Upload a message to each recipient's account, and return the successes and the failures.
 
-        Each account gets an upload of its own, since none may read what is another's.
+        The first result lists the recipients with their blob ids, and the second maps account ids
+        to errors. Each account needs its own upload, because no account may read another account's
+        blobs.
         """
         first = calls.request_id(args)
         taken: list[Recipient] = []
@@ -189,7 +198,9 @@ class BodyCalls(Base):
     async def _upload_large(
         self, account_id: str, messages: Sequence[bytes | NewMessage], args: WriteArgs
     ) -> list[bytes | NewMessage]:
-        """The messages, the large ones by the blobs that they were uploaded to."""
+        """Upload the large messages of an append, and return all messages, the large ones by blob
+        id.
+        """
         first = calls.request_id(args)
         found: list[bytes | NewMessage] = []
         for number, each in enumerate(messages, 1):
@@ -207,7 +218,7 @@ class BodyCalls(Base):
     async def _upload_part_of(
         self, account_id: str, raw: bytes, first: bytes, number: int, args: WriteArgs
     ) -> str:
-        """Upload for a call: under a request id that follows from its own, by its deadline."""
+        """Upload one body for a larger call, with that call's deadline and a derived request id."""
         own: WriteArgs = {"request_id": following_id(first, number)}
         if "deadline_s" in args:
             own["deadline_s"] = args["deadline_s"]

@@ -1,4 +1,4 @@
-"""The methods of AsyncClient for changes."""
+"""The methods of AsyncClient that list and watch changes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from mailraft.wire import errors
 
 
 class ChangeCalls(Base):
-    """The client methods for changes."""
+    """The part of the client API that keeps a caller synchronized with accounts and shards."""
 
     async def list_changes(
         self,
@@ -33,10 +33,13 @@ class ChangeCalls(Base):
         page_size: int = 0,
         **args: Unpack[ReadArgs],
     ) -> change_pb2.ListChangesResponse:
-        """Ids of what changed since a state, each once: one page. While `more`, go on from its
-        new_state. types: none for all.
+        """Return one page of the ids of the objects that have changed since an account state.
 
-        Raises StateTooOldError: list everything anew. Never leaves a change out.
+        Each id appears once, and no change is omitted. While the response has `more` set, call
+        again with its `new_state`. `types` restricts the object types; empty means all.
+
+        Raises StateTooOldError if the changes are no longer available. The caller must then list
+        the whole account again.
         """
         request = change_pb2.ListChangesRequest(
             account_id=account_id,
@@ -58,11 +61,12 @@ class ChangeCalls(Base):
         page_size: int = 0,
         **args: Unpack[ReadArgs],
     ) -> change_pb2.ListMailboxChangesResponse:
-        """What one mailbox changed since a MODSEQ, and the UIDs that vanished: one page. While
-        `more`, go on from its new_modseq.
+        """Return one page of a mailbox's changes since a MODSEQ, including the expunged UIDs.
 
-        Costs what the mailbox changed. Raises StateTooOldError, UidValidityMismatchError,
-        MailboxNotFoundError.
+        While the response has `more` set, call again with its `new_modseq`. The cost is
+        proportional to the number of changes in the mailbox.
+
+        Raises StateTooOldError, UidValidityMismatchError or MailboxNotFoundError.
         """
         request = change_pb2.ListMailboxChangesRequest(
             account_id=account_id,
@@ -81,16 +85,20 @@ class ChangeCalls(Base):
         *,
         types: Sequence[ObjectType] = (),
     ) -> AsyncGenerator[change_pb2.WatchResponse, None]:
-        """Events as accounts change, until it is closed: for each a `change` that says where it
-        begins (subscribed), then one for each change or for several that followed fast.
+        """Yield events about changes to accounts until the generator is closed.
 
-        accounts: at most 10,000, with the states to go on from, "" or without: from now on. A
-        broken stream is opened again and goes on where it was, so no change is left out. An `end`
-        says that an account cannot be watched any more, and why; with STATE_TOO_OLD synchronise it
-        anew. After an `end` that may pass the account is subscribed again, unseen by the caller.
+        For each account, the first event is a `change` with `subscribed` set, which gives the
+        starting state. After that, there is one event per change or per burst of changes.
 
-        With a WatchList, accounts can be added and removed while it runs, and it goes on when there
-        are none.
+        `accounts` names at most 10,000 accounts. A mapping gives the state to resume from for each
+        account; without a state, the watch starts at the current one. With a WatchList, accounts
+        can be added and removed while the watch runs, and the watch continues even when the list is
+        empty.
+
+        A broken stream is reopened where it stopped, so no change is missed, and temporary errors
+        are retried invisibly. An `end` event means that an account can no longer be watched and
+        gives the reason. After STATE_TOO_OLD, the caller must resynchronize that account from
+        scratch.
         """
         watching = Watching(accounts, calls.object_types(types))
         while True:
@@ -115,13 +123,16 @@ class ChangeCalls(Base):
     async def watch_shard(
         self, shard: int, cursor: str = ""
     ) -> AsyncGenerator[change_pb2.WatchShardResponse, None]:
-        """Everything that changes in a shard, for indexers, until it is closed: in commit
-        order within each account, each change at least once.
+        """Yield all changes in a shard until the generator is closed.
 
-        cursor: of the last response that was dealt with, to go on behind it at any replica; "":
-        from now on. A response without changes says how far it is, every 15 s at least. A
-        broken stream is opened again and goes on where it was. Raises ShardNotFoundError,
-        StateTooOldError: index the shard anew.
+        This is meant for indexers.
+
+        Each change is delivered at least once, in commit order within its account. `cursor` is that
+        of the last response that the caller has processed, and is valid at any replica; "" starts
+        at the current position. An idle shard sends a response with only a cursor at least every 15
+        seconds. A broken stream is reopened where it stopped.
+
+        Raises ShardNotFoundError, or StateTooOldError if the shard must be indexed from scratch.
         """
         watching = WatchingShard(shard, cursor)
         while True:

@@ -1,4 +1,4 @@
-"""AsyncClient: the calls of the API."""
+"""AsyncClient, which combines all method groups of the client API."""
 
 from __future__ import annotations
 
@@ -28,36 +28,45 @@ from mailraft.wire import tokens
 
 @checks_options
 class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCalls, SearchCalls):
-    """Mailboxes of a mailraft cluster.
+    """A client for the accounts, mailboxes and messages of a mailraft cluster.
 
         async with AsyncClient("127.0.0.1:7400", certs=".mailraft/certs") as mail:
             receipt = await mail.deliver(raw_bytes, to=["alice"])
 
-    target: host:port of any router or node, or several to fall back on. certs: a folder with the
-    client's certificate and the cluster's authority; without it `insecure` has to be True, and the
-    target on loopback. name: whose certificate in the folder. direct: fetch the cluster map from
-    the target and talk to the leaders, with no extra hop; False: send everything through the
-    target (a router). compress: bodies with zstandard, before they are sent. deadline_s: of a call
-    with all its retries, where the call does not say its own. session: what reads see at least;
-    default: a new one. reads, writes: the level of calls that name none, for example
-    reads={"consistency": Consistency.LOCAL}. zone: where this is, by the nodes' names of zones:
-    reads that any replica may serve go to one there, unless it is busy.
+    The client connects on its first call. A call that is cancelled or exceeds its deadline leaves
+    nothing running in the client, but a mutation may still take effect. It can be retried safely
+    with the same request_id.
 
-    Nothing is sent before the first call. A call that is cancelled or whose deadline passes leaves
-    nothing running here; a mutation may still take effect, and can be repeated by its request_id.
+    One client can be shared by any number of tasks of one event loop. Concurrent calls are batched,
+    without delaying a call that runs alone. Cancelling one call does not affect the rest of its
+    batch.
 
-    One client serves any number of tasks of one event loop. Calls that run at the same time travel
-    together, at no added wait for one that is alone; a batch goes on without those that gave up.
+    Reads accept the keywords of ReadArgs, and mutations those of WriteArgs. Every error of the
+    store is a class in mailraft.client.errors. Temporary failures are retried until the deadline,
+    and mutations keep their request_id, so that they take effect only once. After
+    CommitUnknownError, repeat the call with request_id=error.detail.request_id. This completes any
+    remaining steps and returns what the first call would have returned. A mutation that is
+    committed but was not confirmed by as many replicas as `ack` requested raises LevelNotMetError,
+    which carries the result.
 
-    Reads take ReadArgs and mutations WriteArgs as keywords. Every error of the store is one of
-    mailraft.client.errors. What may be retried is retried until the deadline, mutations under the
-    same request_id, so that they are done once. After CommitUnknownError the same call with
-    request_id=error.detail.request_id does what is left of it, and answers as the first would have;
-    so it is with calls in several steps. A mutation that is committed but not confirmed by
-    as many replicas as its `ack` asked for raises LevelNotMetError, which carries the result.
+    A mailbox argument is a mailbox id, a MailboxRole, or "INBOX" (case-insensitive). It is never a
+    mailbox name, because names can change; use find_mailbox to look up a path.
 
-    A mailbox is named by its id, a MailboxRole, or "INBOX" in any case for the role INBOX. It is
-    never named by its name, which changes when it is renamed: find_mailbox has the id of a path.
+    Args:
+        target: The host:port of any router or node, or a list of such addresses to try in turn.
+        certs: The directory with the client's certificate and the cluster's CA certificate.
+        name: The name of the certificate to use in that directory.
+        insecure: Connect without TLS, which is allowed only on loopback. It must be True exactly
+            when `certs` is None.
+        deadline_s: The default time limit of a call in seconds, including all its retries.
+        compress: Compress message bodies with Zstandard before sending them.
+        direct: Fetch the cluster map from the target and connect to the nodes directly. If False,
+            every request goes through the target, which must be a router.
+        session: The session that provides read-your-writes consistency. The default is a new one.
+        reads: The default read consistency level, such as {"consistency": Consistency.LOCAL}.
+        writes: The default write acknowledgement level, such as {"ack": Ack.ALL}.
+        zone: The zone in which the client runs. Reads that any replica may serve go to a replica in
+            this zone unless that replica is busy.
     """
 
     def __init__(
@@ -87,19 +96,19 @@ class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCa
         await self.close()
 
     async def close(self) -> None:
-        """Ends every call that runs, and every connection. A second time it does nothing."""
-        if self._guard is None:  # a view does not own the connections
+        """Cancel all running calls and close all connections. Calling it again has no effect."""
+        if self._guard is None:  # A view does not own the connections.
             await self._transport.close()
 
     def for_incarnation(self, account_id: str, incarnation: str) -> Self:
-        """Returns a view of this client that is bound to one incarnation of an account.
+        """Return a view of this client that is bound to one incarnation of an account.
 
         Once that account is deleted, every call of the view about `account_id` raises
         AccountNotFoundError, even if a new account has the same id. Calls about other accounts are
-        not affected. The view shares the connections and the session; closing it does nothing.
+        not affected. The view shares the connections and the session, and closing it has no effect.
 
-        incarnation: Account.incarnation, or incarnation_of(state). Raises ValueError for any other
-        string.
+        `incarnation` is Account.incarnation or the result of incarnation_of(state). Any other
+        string raises ValueError.
         """
         tokens.decode_incarnation(incarnation)
         view = copy.copy(self)
@@ -108,17 +117,19 @@ class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCa
 
     @property
     def session(self) -> Session:
-        """The states that reads at Consistency.SESSION show at least."""
+        """The session, which holds the minimum account states for reads at Consistency.SESSION."""
         return self._session
 
     async def locate(self, account_id: str) -> cluster_pb2.LocateResponse:
-        """Where the account is or would be: slot, shard with its leader, nodes."""
+        """Return the slot, shard, leader and nodes of an account id, whether or not the account
+        exists.
+        """
         request = cluster_pb2.LocateRequest(account_id=account_id)
         reply: cluster_pb2.LocateResponse = await self._send(request, self._settings.deadline_s)
         return reply
 
     async def cluster_map(self) -> cluster_pb2.ClusterMap:
-        """Nodes, shards and who leads them, as the target knows."""
+        """Return the cluster map, which lists the nodes, the shards and their known leaders."""
         request = cluster_pb2.GetClusterMapRequest()
         reply: cluster_pb2.GetClusterMapResponse = await self._send(
             request, self._settings.deadline_s
@@ -126,7 +137,7 @@ class AsyncClient(AccountCalls, ChangeCalls, LoginCalls, MailboxCalls, MessageCa
         return reply.map
 
     async def capabilities(self) -> cluster_pb2.GetCapabilitiesResponse:
-        """Limits, levels and features of this cluster."""
+        """Return the cluster's limits, its read and write levels, and its supported features."""
         request = cluster_pb2.GetCapabilitiesRequest()
         reply: cluster_pb2.GetCapabilitiesResponse = await self._send(
             request, self._settings.deadline_s

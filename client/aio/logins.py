@@ -1,4 +1,4 @@
-"""AsyncClient: passwords of accounts, and aliases."""
+"""The methods of AsyncClient that manage passwords and aliases."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from mailraft.v1 import cluster_pb2, common_pb2, login_pb2
 
 
 def _fresh(args: ReadArgs) -> ReadArgs:
-    """Default to LINEARIZABLE: a password change leaves the state as it is, so a session read
-    could miss the caller's own change.
+    """Return the read options with LINEARIZABLE consistency, unless the caller chose other options.
+
+    A password change does not advance the account state, so a session read could miss the caller's
+    own change.
     """
     if args.keys() - {"deadline_s"}:
         return args
@@ -21,15 +23,17 @@ def _fresh(args: ReadArgs) -> ReadArgs:
 
 
 class LoginCalls(Base):
-    """Who may read mail by a password, and what names lead to accounts."""
+    """The part of the client API that manages the passwords of accounts, and aliases."""
 
     async def set_password(
         self, account_id: str, password_hash: str, *, name: str = "", **args: Unpack[WriteArgs]
     ) -> None:
-        """Sets a password by its hash: of `mailraft.wire.passwords.hashed(password)`, or of another
-        mail server. name: empty for the main one; else of an app or a device.
+        """Set a password of an account, given the password's hash.
 
-        Raises AccountNotFoundError, BadFieldError for what is no hash.
+        The hash comes from mailraft.wire.passwords or from another mail server. `name` is empty for
+        the main password, or names the application or device that the password is for.
+
+        Raises AccountNotFoundError, or BadFieldError if the hash is not in a supported format.
         """
         request = login_pb2.SetPasswordRequest(account_id=account_id, name=name, hash=password_hash)
         reply: login_pb2.SetPasswordResponse = await self._write(request, args)
@@ -38,7 +42,7 @@ class LoginCalls(Base):
     async def delete_password(
         self, account_id: str, name: str = "", **args: Unpack[WriteArgs]
     ) -> None:
-        """Takes one back. Raises PasswordNotFoundError."""
+        """Delete the password with the given name from an account. Raises PasswordNotFoundError."""
         request = login_pb2.DeletePasswordRequest(account_id=account_id, name=name)
         reply: login_pb2.DeletePasswordResponse = await self._write(request, args)
         calls.met(reply.served, None)
@@ -46,13 +50,13 @@ class LoginCalls(Base):
     async def list_passwords(
         self, account_id: str, **args: Unpack[ReadArgs]
     ) -> Sequence[login_pb2.Password]:
-        """Return the names and creation times of the passwords, without their hashes."""
+        """Return the names and creation times of an account's passwords, without their hashes."""
         request = login_pb2.ListPasswordsRequest(account_id=account_id)
         reply: login_pb2.ListPasswordsResponse = await self._read(request, _fresh(args))
         return reply.passwords
 
     async def export_passwords(self, account_id: str, **args: Unpack[ReadArgs]) -> dict[str, str]:
-        """Return the hash of each password by its name. This needs an operator's certificate."""
+        """Return an account's password hashes by name. This requires an operator's certificate."""
         request = login_pb2.ExportPasswordsRequest(account_id=account_id)
         reply: login_pb2.ExportPasswordsResponse = await self._read(request, _fresh(args))
         return dict(reply.hashes)
@@ -60,14 +64,18 @@ class LoginCalls(Base):
     async def check_password(
         self, account_id: str, password: str, *, deadline_s: float | None = None
     ) -> str:
-        """The name of the password that this is. Raises LoginFailedError, OverloadedError."""
+        """Verify a password of an account, and return the name under which the password is stored.
+
+        Raises LoginFailedError or OverloadedError.
+        """
         reply = await self.verify_login(account_id, password, deadline_s=deadline_s)
         return reply.name
 
     async def verify_login(
         self, account_id: str, password: str, *, deadline_s: float | None = None
     ) -> login_pb2.CheckPasswordResponse:
-        """Like check_password, but also return the state of the account that has the password.
+        """Verify a password like check_password, and return its name together with the account
+        state.
 
         The state is empty if the node is older than 0.5.0.
         """
@@ -78,19 +86,21 @@ class LoginCalls(Base):
         return reply
 
     async def set_alias(self, name: str, targets: Sequence[str], **args: Unpack[WriteArgs]) -> None:
-        """Sets what a name stands for: accounts, other aliases, or addresses elsewhere.
+        """Create or replace an alias.
 
-        Raises AccountExistsError: an account has that name.
+        Its targets are accounts, other aliases or external addresses.
+
+        Raises AccountExistsError if an account has the same name.
         """
         request = login_pb2.SetAliasRequest(account_id=name, targets=targets)
         await self._change_name(request, args)
 
     async def delete_alias(self, name: str, **args: Unpack[WriteArgs]) -> None:
-        """Raises AliasNotFoundError."""
+        """Delete an alias. Raises AliasNotFoundError."""
         await self._change_name(login_pb2.DeleteAliasRequest(account_id=name), args)
 
     async def get_alias(self, name: str, *, deadline_s: float | None = None) -> login_pb2.Alias:
-        """What a name stands for. Raises AliasNotFoundError."""
+        """Return an alias with its targets. Raises AliasNotFoundError."""
         request = login_pb2.GetAliasRequest(account_id=name)
         reply: login_pb2.GetAliasResponse = await self._of_name(request, deadline_s)
         return reply.alias
@@ -98,7 +108,10 @@ class LoginCalls(Base):
     async def list_aliases(
         self, *, page_size: int = 0, deadline_s: float | None = None
     ) -> AsyncGenerator[login_pb2.Alias, None]:
-        """All aliases, each once, in no meaningful order, page by page: deadline_s is of a page."""
+        """Yield every alias exactly once, in no particular order.
+
+        `deadline_s` applies to each page.
+        """
         known: cluster_pb2.GetClusterMapResponse = await self._send(
             cluster_pb2.GetClusterMapRequest(), self._settings.deadline_s
         )
@@ -116,7 +129,9 @@ class LoginCalls(Base):
                     break
 
     async def _of_name(self, request: Any, deadline_s: float | None) -> Any:
-        """A read of a name that need not be an account: no session knows it."""
+        """Send a linearizable read about a name that may not be an account, bypassing the
+        session.
+        """
         request.read_options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
         return await self._send(request, deadline_s or self._settings.deadline_s)
 

@@ -1,4 +1,4 @@
-"""The methods of AsyncClient for mailboxes."""
+"""The methods of AsyncClient that create, read, update and delete mailboxes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from mailraft.v1 import (
 
 
 class MailboxCalls(Base):
-    """The client methods for mailboxes."""
+    """The part of the client API that manages the mailboxes of an account."""
 
     async def create_mailbox(
         self,
@@ -34,10 +34,10 @@ class MailboxCalls(Base):
         attributes: Mapping[str, str] | None = None,
         **args: Unpack[WriteArgs],
     ) -> mailbox_pb2.Mailbox:
-        """Creates a mailbox below `parent_id`, or at the top.
+        """Create a mailbox under `parent_id`, or at the top level, and return it.
 
-        Raises MailboxExistsError (a sibling of that name), MailboxRoleExistsError,
-        MailboxNotFoundError (the parent), LimitReachedError.
+        Raises MailboxExistsError if a sibling has the same name, MailboxNotFoundError if the parent
+        does not exist, MailboxRoleExistsError, or LimitReachedError.
         """
         mailbox = mailbox_pb2.Mailbox(
             parent_id=parent_id,
@@ -54,7 +54,7 @@ class MailboxCalls(Base):
     async def get_mailbox(
         self, account_id: str, mailbox: Mailbox, **args: Unpack[ReadArgs]
     ) -> mailbox_pb2.Mailbox:
-        """The mailbox with its counts. Raises MailboxNotFoundError."""
+        """Return a mailbox with its message counts. Raises MailboxNotFoundError."""
         request = mailbox_pb2.GetMailboxRequest(account_id=account_id)
         calls.name_mailbox(request, mailbox)
         reply: mailbox_pb2.GetMailboxResponse = await self._read(request, args)
@@ -63,8 +63,9 @@ class MailboxCalls(Base):
     async def get_mailbox_by_path(
         self, account_id: str, names: Sequence[str], **args: Unpack[ReadArgs]
     ) -> mailbox_pb2.Mailbox:
-        """The same by its exact names from the top, ["Archive", "2026"], in one call however many
-        mailboxes there are. Raises MailboxNotFoundError.
+        """Return the mailbox with an exact path, given as a list such as ["Archive", "2026"].
+
+        This takes one call, regardless of the number of mailboxes. Raises MailboxNotFoundError.
         """
         path = mailbox_pb2.MailboxPath(names=calls.listed(names, "names"))
         request = mailbox_pb2.GetMailboxRequest(account_id=account_id, mailbox_path=path)
@@ -74,7 +75,7 @@ class MailboxCalls(Base):
     async def list_mailboxes(
         self, account_id: str, **args: Unpack[ReadArgs]
     ) -> list[mailbox_pb2.Mailbox]:
-        """All mailboxes of the account with their counts, by id."""
+        """Return all mailboxes of an account with their message counts, ordered by id."""
         found: list[mailbox_pb2.Mailbox] = []
         page_token = ""
         while True:
@@ -90,10 +91,11 @@ class MailboxCalls(Base):
     async def find_mailbox(
         self, account_id: str, path: str, **args: Unpack[ReadArgs]
     ) -> mailbox_pb2.Mailbox:
-        """The mailbox that people call so: by its path (`Archive/2026`), its id, or its role
-        (`trash`), in any case where that leaves no doubt. Reads the list of all mailboxes.
+        """Return the mailbox that a user means by a path (`Archive/2026`), an id or a role
+        (`trash`).
 
-        Raises MailboxNotFoundError; BadFieldError where two would do.
+        Case is ignored if the match is unambiguous. This method lists all mailboxes of the account.
+        Raises MailboxNotFoundError, or BadFieldError if several mailboxes match.
         """
         if calls.role_of(path) is not None:
             return await self.get_mailbox(account_id, path, **args)
@@ -117,16 +119,20 @@ class MailboxCalls(Base):
         etag: str = "",
         **args: Unpack[WriteArgs],
     ) -> mailbox_pb2.Mailbox:
-        """Renames a mailbox, moves it with its children (parent_id "": to the top), or changes what
-        else is given; the rest stays, and so do ids, UIDs and UIDVALIDITY.
+        """Update the mailbox fields whose arguments are not None, and return the mailbox.
 
-        attributes are replaced as a whole. etag: do it only if the mailbox still has this one, else
-        EtagMismatchError. Raises MailboxNotFoundError, MailboxExistsError, MailboxRoleExistsError,
+        `name` renames the mailbox, and `parent_id` moves it with its children ("" means the top
+        level). Ids, UIDs and UIDVALIDITY are preserved. `attributes` replaces all existing
+        attributes. If `etag` is given and the mailbox has a different etag, EtagMismatchError is
+        raised.
+
+        Three arguments support migration from another server. `uid_validity` can be set only before
+        the mailbox has assigned a UID; otherwise MailboxNotEmptyError is raised. `uid_next` is
+        never lowered. `highest_modseq` (feature level 4) makes the mailbox continue above that
+        value, and mail clients with a lower MODSEQ then resynchronize in full.
+
+        Raises MailboxNotFoundError, MailboxExistsError, MailboxRoleExistsError or
         LimitReachedError.
-
-        To take over from another server: uid_validity, while the mailbox has given no UID (else
-        MailboxNotEmptyError), and uid_next, which is never lowered. highest_modseq (feature level
-        4): the mailbox continues above it, and clients with a lower MODSEQ resynchronize in full.
         """
         values = {
             "name": name,
@@ -154,11 +160,12 @@ class MailboxCalls(Base):
         etag: str = "",
         **args: Unpack[WriteArgs],
     ) -> None:
-        """Deletes a mailbox; with `force` also one that holds messages, which are expunged unless
-        another mailbox has them.
+        """Delete a mailbox.
 
-        Raises MailboxNotFoundError, MailboxNotEmptyError, MailboxHasChildrenError,
-        EtagMismatchError.
+        A mailbox that contains messages requires `force`.
+
+        With `force`, the messages are expunged unless they are also in another mailbox. Raises
+        MailboxNotFoundError, MailboxNotEmptyError, MailboxHasChildrenError or EtagMismatchError.
         """
         request = mailbox_pb2.DeleteMailboxRequest(
             account_id=account_id,

@@ -1,4 +1,4 @@
-"""The methods of AsyncClient for messages."""
+"""The methods of AsyncClient that deliver, read and modify messages."""
 
 from __future__ import annotations
 
@@ -28,7 +28,12 @@ from mailraft.wire import errors, limits
 
 
 class MessageCalls(BodyCalls):
-    """The client methods for messages."""
+    """The part of the client API that delivers, reads and modifies messages.
+
+    A mutation selects messages by at most 1,000 ids, or by any number of UIDs of one mailbox. UIDs
+    are processed in steps of 1,000. Each step is atomic, but an error can leave earlier steps
+    applied.
+    """
 
     async def deliver(
         self,
@@ -39,13 +44,17 @@ class MessageCalls(BodyCalls):
         internal_time: datetime | None = None,
         **args: Unpack[WriteArgs],
     ) -> Receipt:
-        """Delivers one mail to the INBOX of each recipient, or where the Recipient says.
+        """Deliver a message to each recipient's INBOX, or to the mailboxes that a Recipient names.
 
-        With one recipient its error is raised. With several each has its own outcome, also where
-        nobody could be reached: see Receipt.failed and Receipt.raise_for_failures(). `if_in_state`
-        is not allowed. keywords: for all. internal_time: None for the leader's time. Above 1 MiB it
-        is uploaded to each recipient's account first, one after the other, and deadline_s is of
-        each of these calls. Raises MessageTooLargeError above 50 MiB.
+        With one recipient, a failure is raised. With several, each has its own result in the
+        receipt, even if the cluster is unreachable; see Receipt.failed and
+        Receipt.raise_for_failures().
+
+        `keywords` apply to all recipients. `internal_time` defaults to the leader's current time.
+        `if_in_state` is not allowed. A message larger than 1 MiB is first uploaded to one
+        recipient's account after another, and `deadline_s` applies to each of these calls.
+
+        Raises MessageTooLargeError for a message larger than 50 MiB.
         """
         rejected: dict[str, errors.MailraftError] = {}
         requested = receipt = None
@@ -78,7 +87,7 @@ class MessageCalls(BodyCalls):
         for each in delivery.recipients:
             if each.account_id == guard.account_id:
                 each.incarnation = guard.incarnation
-                if len(delivery.recipients) == 1:  # an error must not affect other recipients
+                if len(delivery.recipients) == 1:  # An error must not affect other recipients.
                     await self._check_before_write(guard.account_id, args)
 
     async def append(
@@ -88,10 +97,12 @@ class MessageCalls(BodyCalls):
         mailbox: Mailbox = calls.INBOX,
         **args: Unpack[WriteArgs],
     ) -> Sequence[delivery_pb2.AppendedMessage]:
-        """Appends messages to a mailbox, all or none, in this order; at most 256 and 4 MiB. Those
-        above 1 MiB do not count for that, up to 50 MiB each: they are uploaded first.
+        """Append messages to a mailbox atomically and in order, and return the result for each.
 
-        Raises MailboxNotFoundError, OverQuotaError, MessageTooLargeError.
+        One call takes at most 256 messages and 4 MiB. A message larger than 1 MiB, up to 50 MiB, is
+        uploaded first and does not count toward the size limit.
+
+        Raises MailboxNotFoundError, OverQuotaError or MessageTooLargeError.
         """
         args["request_id"] = calls.request_id(args)
         messages = await self._upload_large(account_id, messages, args)
@@ -109,7 +120,7 @@ class MessageCalls(BodyCalls):
         view: MessageView = MessageView.BASIC,
         **args: Unpack[ReadArgs],
     ) -> message_pb2.Message:
-        """One message, without its bytes. Raises MessageNotFoundError."""
+        """Return the metadata of one message, without its body. Raises MessageNotFoundError."""
         request = message_service_pb2.GetMessageRequest(
             account_id=account_id,
             message_id=message_id,
@@ -127,11 +138,13 @@ class MessageCalls(BodyCalls):
         view: MessageView = MessageView.BASIC,
         **args: Unpack[ReadArgs],
     ) -> Page:
-        """Messages by at most 1,000 ids, in that order, or by UIDs of one mailbox, in UID order.
+        """Return one page of messages, selected by at most 1,000 ids or by UIDs of one mailbox.
 
-        A page ends where the reply is full: go on with its next_page_token. Ids that do not exist
-        are in Page.not_found_ids, UIDs that do not are passed over. Raises MailboxNotFoundError,
-        UidValidityMismatchError.
+        Messages come in the order of the ids, or in UID order. If the response is full, continue
+        with the page's next_page_token. Unknown ids are listed in Page.not_found_ids, and unknown
+        UIDs are skipped.
+
+        Raises MailboxNotFoundError or UidValidityMismatchError.
         """
         request = message_service_pb2.BatchGetMessagesRequest(
             account_id=account_id,
@@ -152,11 +165,14 @@ class MessageCalls(BodyCalls):
         page_token: str = "",
         **args: Unpack[ListArgs],
     ) -> Page:
-        """One page of a mailbox, at the same cost wherever it is in a mailbox of any size.
+        """Return one page of a mailbox's messages.
 
-        page_token: of the page before, with the same other arguments (BadPageTokenError); it stays
-        valid while mail arrives and goes. Raises MailboxNotFoundError, UidValidityMismatchError,
-        FilterUnsupportedError.
+        The cost does not depend on the mailbox size.
+
+        `page_token` comes from the previous page and requires the same other arguments; otherwise
+        BadPageTokenError is raised. It stays valid while messages are added and removed.
+
+        Raises MailboxNotFoundError, UidValidityMismatchError or FilterUnsupportedError.
         """
         request = calls.list_messages(account_id, mailbox, page_token, args)
         reply: message_service_pb2.ListMessagesResponse = await self._read(request, args)
@@ -165,9 +181,10 @@ class MessageCalls(BodyCalls):
     async def iter_messages(
         self, account_id: str, mailbox: Mailbox = calls.INBOX, **args: Unpack[ListArgs]
     ) -> AsyncGenerator[message_pb2.Message, None]:
-        """Every message of a mailbox, page by page as list_messages: deadline_s is of a page.
+        """Yield every message of a mailbox, fetching pages with list_messages.
 
-        What is there from beginning to end comes exactly once.
+        A message that exists during the whole iteration is yielded exactly once. `deadline_s`
+        applies to each page.
         """
         page_token = ""
         while True:
@@ -181,7 +198,10 @@ class MessageCalls(BodyCalls):
     async def list_uids(
         self, account_id: str, mailbox: Mailbox = calls.INBOX, **args: Unpack[ReadArgs]
     ) -> Sequence[tuple[int, int]]:
-        """All UIDs of a mailbox as inclusive ranges; read page by page, so not at one state."""
+        """Return all UIDs of a mailbox as inclusive ranges.
+
+        The result is not an atomic snapshot.
+        """
         found: list[tuple[int, int]] = []
         page_token = ""
         while True:
@@ -198,7 +218,10 @@ class MessageCalls(BodyCalls):
     async def get_threads(
         self, account_id: str, thread_ids: Sequence[str], **args: Unpack[ReadArgs]
     ) -> Sequence[message_pb2.Thread]:
-        """The messages of threads, at most 100, oldest first; those that are gone are left out."""
+        """Return up to 100 threads, each with its messages oldest first.
+
+        Unknown threads are omitted.
+        """
         request = message_service_pb2.BatchGetThreadsRequest(
             account_id=account_id, thread_ids=calls.listed(thread_ids, "thread_ids")
         )
@@ -217,12 +240,15 @@ class MessageCalls(BodyCalls):
         deleted: bool | None = None,
         **args: Unpack[WriteArgs],
     ) -> message_service_pb2.ModifyKeywordsResponse:
-        r"""Adds and removes keywords, or replaces them all (an empty list: by none).
+        r"""Add or remove keywords of messages, or replace them all.
 
-        unchanged_since: leave alone what changed after this MODSEQ; the reply's modified_ids and
-        modified_ranges name it. deleted: by UIDs only, set or clear the flag \Deleted in that
-        mailbox in the same step. Raises MailboxNotFoundError, UidValidityMismatchError,
-        LimitReachedError.
+        An empty `replace` clears them.
+
+        Messages that changed after the MODSEQ `unchanged_since` are skipped and listed in the
+        response's modified_ids or modified_ranges. If messages are selected by UID, `deleted` sets
+        or clears the \Deleted flag in that mailbox in the same step.
+
+        Raises MailboxNotFoundError, UidValidityMismatchError or LimitReachedError.
         """
         request = message_service_pb2.ModifyKeywordsRequest(
             account_id=account_id,
@@ -249,11 +275,10 @@ class MessageCalls(BodyCalls):
         unchanged_since: int | None = None,
         **args: Unpack[WriteArgs],
     ) -> message_service_pb2.UpdateMembershipsResponse:
-        r"""Puts messages into mailboxes, takes them out of others, and sets or clears the
-        flag \Deleted in some, in one step.
+        r"""Add messages to mailboxes, remove them from others, and change \Deleted, in one step.
 
-        Raises LastMembershipError if a message would be left in no mailbox, MailboxNotFoundError,
-        UidValidityMismatchError.
+        `deleted` maps mailboxes to the new value of the \Deleted flag. Raises LastMembershipError
+        if a message would be left in no mailbox, MailboxNotFoundError, or UidValidityMismatchError.
         """
         request = message_service_pb2.UpdateMembershipsRequest(
             account_id=account_id,
@@ -285,11 +310,15 @@ class MessageCalls(BodyCalls):
         duplicate: bool = False,
         **args: Unpack[WriteArgs],
     ) -> message_service_pb2.MoveMessagesResponse:
-        """Moves messages: at every moment each is in exactly one of the two mailboxes.
+        """Move messages to another mailbox.
 
-        source: by ids the mailbox to take them out of; by UIDs it is known.
-        duplicate: if the target already holds a message, add a duplicate with a new UID; this
-        needs feature level 4. Raises MailboxNotFoundError, UidValidityMismatchError.
+        Each message is always in exactly one of the two.
+
+        `source` is the mailbox to remove the messages from, and is needed only if they are selected
+        by id. With `duplicate` (feature level 4), a message that the target already contains is
+        added again with a new UID.
+
+        Raises MailboxNotFoundError or UidValidityMismatchError.
         """
         request = message_service_pb2.MoveMessagesRequest(
             account_id=account_id,
@@ -311,10 +340,10 @@ class MessageCalls(BodyCalls):
         exceed_quota: bool = False,
         **args: Unpack[WriteArgs],
     ) -> message_service_pb2.CopyMessagesResponse:
-        """Puts messages into one mailbox more, or (duplicate) makes new ones of the same bytes.
+        """Add messages to another mailbox or, with `duplicate`, create independent copies there.
 
-        exceed_quota: duplicates may raise the usage to twice the quota (from feature level 4).
-        Raises MailboxNotFoundError, UidValidityMismatchError, OverQuotaError (duplicate).
+        With `exceed_quota` (feature level 4), the copies may raise the usage to twice the quota.
+        Raises MailboxNotFoundError, UidValidityMismatchError or, with `duplicate`, OverQuotaError.
         """
         duplicates, links = (
             message_service_pb2.COPY_MODE_DUPLICATE,
@@ -338,10 +367,12 @@ class MessageCalls(BodyCalls):
         only_deleted: bool = False,
         **args: Unpack[WriteArgs],
     ) -> message_service_pb2.ExpungeMessagesResponse:
-        r"""Removes messages: by ids from all their mailboxes, by UIDs from that one.
+        r"""Expunge messages from all their mailboxes if selected by id, or from one mailbox by UID.
 
-        only_deleted: by UIDs, only those with the flag \Deleted there. They can be brought back for
-        a while: undelete_messages. Raises MailboxNotFoundError, UidValidityMismatchError.
+        For a selection by UID, `only_deleted` expunges only messages with the \Deleted flag.
+        Expunged messages can be restored for a limited time with undelete_messages.
+
+        Raises MailboxNotFoundError or UidValidityMismatchError.
         """
         request = message_service_pb2.ExpungeMessagesRequest(
             account_id=account_id, messages=calls.selector(messages), only_deleted=only_deleted
@@ -358,11 +389,14 @@ class MessageCalls(BodyCalls):
         validate_only: bool = False,
         **args: Unpack[WriteArgs],
     ) -> message_service_pb2.UndeleteMessagesResponse:
-        """Brings expunged messages back, under their ids and with new UIDs: by ids, or what was
-        expunged since a time, newest first, at most 1,000 a call (the reply's `more`).
+        """Restore expunged messages with their original ids and new UIDs.
 
-        to: None for where they were. validate_only: only say which could be brought back. Raises
-        MailboxNotFoundError, OverQuotaError.
+        Messages are selected by id, or as those expunged since a given time, newest first. One call
+        restores at most 1,000 messages and sets `more` in the response if others remain. `to`
+        defaults to the original mailboxes. With `validate_only`, the call only reports which
+        messages could be restored.
+
+        Raises MailboxNotFoundError or OverQuotaError.
         """
         request = message_service_pb2.UndeleteMessagesRequest(
             account_id=account_id,
@@ -379,10 +413,11 @@ class MessageCalls(BodyCalls):
     async def wait_committed(
         self, account_id: str, request_id: bytes, *, deadline_s: float = calls.WAIT_S
     ) -> bool:
-        """Waits until it is certain what became of a mutation: True if it is committed, False if it
-        was lost and cannot appear any more. Raises CommitUnknownError when the deadline passes.
+        """Wait until the outcome of a mutation is certain, and return True if it was committed.
 
-        Of a call in several steps it looks at the first alone: repeat the call instead.
+        False means that the mutation was lost and can no longer take effect. Raises
+        CommitUnknownError if the deadline expires first. For a call with several steps, only the
+        first step is checked, so repeat such a call with its request_id instead.
         """
         request = message_service_pb2.WaitCommittedRequest(
             account_id=account_id,

@@ -1,4 +1,4 @@
-"""The methods of AsyncClient for search."""
+"""The methods of AsyncClient that search for messages."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from mailraft.wire import limits
 
 
 class SearchCalls(Base):
-    """The client methods for search."""
+    """The part of the client API that searches the messages of an account."""
 
     async def search_messages(
         self,
@@ -32,9 +32,10 @@ class SearchCalls(Base):
         page_token: str = "",
         **args: Unpack[SearchArgs],
     ) -> Page:
-        """One page of what matches, in one mailbox or all; a page may be empty and not the last.
+        """Return one page of the messages that match the filter `only`, in one mailbox or in all.
 
-        Raises FilterUnsupportedError, MailboxNotFoundError, BadPageTokenError.
+        A page can be empty even though more pages follow. Raises FilterUnsupportedError,
+        MailboxNotFoundError or BadPageTokenError.
         """
         found_id = await self._mailbox_id(account_id, mailbox_id, args)
         request = calls.search(account_id, only, found_id, page_token, args)
@@ -49,7 +50,9 @@ class SearchCalls(Base):
         mailbox_id: Mailbox = "",
         **args: Unpack[SearchArgs],
     ) -> AsyncGenerator[message_pb2.Message, None]:
-        """Every message that matches, page by page as search_messages."""
+        """Yield every message that matches the filter `only`, fetching pages with
+        search_messages.
+        """
         mailbox_id = await self._mailbox_id(account_id, mailbox_id, args)
         page_token = ""
         while True:
@@ -69,8 +72,9 @@ class SearchCalls(Base):
         mailbox: Mailbox = calls.INBOX,
         **args: Unpack[ReadArgs],
     ) -> Sequence[tuple[int, int]]:
-        """The UIDs of all that matches in a mailbox, as rising inclusive ranges, in far fewer calls
-        than iter_search takes. deadline_s is of each.
+        """Return the UIDs of a mailbox's messages that match `only`, as ascending inclusive ranges.
+
+        This needs far fewer calls than iter_search. `deadline_s` applies to each call.
         """
         request = search_pb2.SearchMessagesRequest(
             account_id=account_id,

@@ -1,7 +1,7 @@
-"""How AsyncClient reaches the cluster: the router's Dispatcher, embedded.
+"""The connection of AsyncClient to the cluster, through an embedded Dispatcher.
 
-Direct, it routes by the cluster's map. Otherwise by a map of our own making, in which the targets
-hold everything: batching and retries stay the same, and the targets forward.
+A direct client routes by the real cluster map. Otherwise it uses a placeholder map in which the
+targets hold all data, so batching and retries work as usual while the routers forward the calls.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ CONNECT_PAUSE_S = 0.1
 
 
 class Transport:
-    """Usable from any number of tasks of one event loop. Connects when it is first used."""
+    """The owner of a client's dispatcher, which connects on first use within one event loop."""
 
     # The dispatcher opens a client span for each attempt, so the span of a call is internal.
     trace = staticmethod(tracing.span)
@@ -39,20 +39,22 @@ class Transport:
         self.dispatcher: Dispatcher | None = None
         self._watches: Watches | None = None
         self._connecting: asyncio.Task[None] | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None  # of the connections
+        self._loop: asyncio.AbstractEventLoop | None = None  # The connections belong to this loop.
         self._closed = False
-        self._waiting: dict[Interrupt, float] = {}  # calls that are not in their caller's hands
+        self._waiting: dict[Interrupt, float] = {}  # `close` interrupts these waits.
 
     @property
     def dictionary(self) -> int:
-        """What all servers can open; none before the first call, or if they are targets only."""
+        """The compression dictionary that all servers support; none while the cluster map is
+        unknown.
+        """
         if self.dispatcher is None:
             return bodies.NO_DICTIONARY
         return self.dispatcher.table.topology.dictionary
 
     @property
     def feature_level(self) -> int:
-        """The cluster's feature level; the first one while the cluster map is not known."""
+        """The cluster's feature level, or the lowest level while the cluster map is unknown."""
         if self.dispatcher is None:
             return feature_levels.FIRST
         return self.dispatcher.table.topology.feature_level
@@ -62,7 +64,7 @@ class Transport:
         return Interrupt(self._waiting, 0.0, self._loop)
 
     async def stream(self, request: Any, deadline_s: float) -> AsyncGenerator[Any, None]:
-        """The parts of a reply. A failed try is followed by another only before the first part."""
+        """Yield the responses of a server-streaming call, retrying only before the first one."""
         end_s = time.monotonic() + deadline_s
         with self.abort_on_close():
             dispatcher = await self.connect(end_s)
@@ -71,7 +73,7 @@ class Transport:
                 yield part
 
     async def watch(self, watching: Watching) -> AsyncGenerator[change_pb2.WatchResponse, None]:
-        """Events of the accounts that are asked for, over one stream a node, until closed."""
+        """Yield the events of the watched accounts until the generator is closed."""
         with self.abort_on_close():
             dispatcher = await self.connect(time.monotonic() + self._settings.deadline_s)
 
@@ -94,7 +96,7 @@ class Transport:
                     yield response
 
     async def upload(self, upload: Upload, deadline_s: float) -> blob_pb2.UploadBlobResponse:
-        """One stream, to the leader. The caller resumes what breaks in the middle."""
+        """Stream a blob to the leader. If the stream breaks midway, the caller resumes it."""
         end_s = time.monotonic() + deadline_s
 
         async def chunks() -> AsyncGenerator[blob_pb2.UploadBlobRequest, None]:
@@ -106,16 +108,16 @@ class Transport:
             return await uploads.upload(dispatcher, upload.header(), chunks(), end_s)
 
     async def run_blocking(self, work: Callable[[], None]) -> None:
-        """Work that would hold up the event loop."""
+        """Run slow work in a thread, so that it does not block the event loop."""
         await asyncio.to_thread(work)
 
     async def pause(self, pause_s: float) -> None:
-        """Wait, unless the client is closed."""
+        """Sleep for `pause_s` seconds, or raise an error if the client is closed meanwhile."""
         with self.abort_on_close():
             await asyncio.sleep(pause_s)
 
     async def close(self) -> None:
-        """Ends all calls and connections."""
+        """Cancel all calls and close all connections."""
         self._closed = True
         for each in self._waiting:
             each.end(errors.FailedPreconditionError(CLIENT_CLOSED))
@@ -131,20 +133,25 @@ class Transport:
             return await anext(parts, None)
 
     async def connect(self, end_s: float) -> Dispatcher:
-        """The dispatcher. Who comes while it is made waits for the same one, until its deadline."""
+        """Return the dispatcher, connecting first if needed.
+
+        Concurrent callers share one attempt.
+        """
         while self.dispatcher is None:
             if self._closed:
                 raise errors.FailedPreconditionError(CLIENT_CLOSED)
             if self._connecting is None:
                 self._connecting = asyncio.create_task(self._connect())
-                # Calls that wait raise its error. If none does any more, it counts as seen.
+                # Waiting calls raise the task's error. This marks it as retrieved if no call waits.
                 self._connecting.add_done_callback(lambda it: it.cancelled() or it.exception())
             try:
                 async with asyncio.timeout(end_s - time.monotonic()):
                     await asyncio.shield(self._connecting)
             except TimeoutError:
                 targets = ", ".join(self._settings.targets)
-                raise errors.UnavailableError(f"no answer from {targets}") from None
+                raise errors.UnavailableError(
+                    f"no server responded before the deadline: {targets}"
+                ) from None
             except WrongServerError:
                 raise
             except errors.UnavailableError:
@@ -154,7 +161,9 @@ class Transport:
         return self.dispatcher
 
     async def _connect(self) -> None:
-        """Here, and not in a callback: who finds this task done finds the dispatcher, too."""
+        """Create the dispatcher, and store it before the task ends so that every waiter finds
+        it.
+        """
         settings, self._loop = self._settings, asyncio.get_running_loop()
         try:
             self.dispatcher = await Dispatcher.connect(

@@ -1,1 +1,1 @@
-"""Client, for threads and greenlets: made from `aio`, but for its transport."""
+"""The blocking client for threads and greenlets. All but its transport is generated from aio."""
