@@ -8,13 +8,8 @@ from typing import Unpack
 from mailraft.client import calls, noting
 from mailraft.client.aio.base import Base
 from mailraft.client.incarnations import with_incarnation
-from mailraft.client.options import (
-    ReadArgs,
-    WriteArgs,
-)
-from mailraft.v1 import (
-    account_pb2,
-)
+from mailraft.client.options import ReadArgs, WriteArgs
+from mailraft.v1 import account_pb2
 
 
 class AccountCalls(Base):

@@ -9,15 +9,10 @@ from typing import Unpack
 from mailraft.client import calls, noting
 from mailraft.client.aio.base import Base
 from mailraft.client.calls import Mailbox
-from mailraft.client.options import (
-    ObjectType,
-    ReadArgs,
-)
+from mailraft.client.options import ObjectType, ReadArgs
 from mailraft.client.settings import STREAM_DEADLINE_S
 from mailraft.client.watching import Watching, WatchingShard, WatchList
-from mailraft.v1 import (
-    change_pb2,
-)
+from mailraft.v1 import change_pb2
 from mailraft.wire import errors
 
 

@@ -13,16 +13,10 @@ from mailraft.client.aio.mailboxes import MailboxCalls
 from mailraft.client.aio.messages import MessageCalls
 from mailraft.client.aio.search import SearchCalls
 from mailraft.client.incarnations import Guard
-from mailraft.client.options import (
-    ReadLevel,
-    WriteLevel,
-    checks_options,
-)
+from mailraft.client.options import ReadLevel, WriteLevel, checks_options
 from mailraft.client.session import Session
 from mailraft.client.settings import PathLike, Settings
-from mailraft.v1 import (
-    cluster_pb2,
-)
+from mailraft.v1 import cluster_pb2
 from mailraft.wire import tokens
 
 

@@ -8,15 +8,8 @@ from typing import Unpack
 from mailraft.client import calls, paths
 from mailraft.client.aio.base import Base
 from mailraft.client.calls import Mailbox
-from mailraft.client.options import (
-    MailboxRole,
-    ReadArgs,
-    WriteArgs,
-)
-from mailraft.v1 import (
-    common_pb2,
-    mailbox_pb2,
-)
+from mailraft.client.options import MailboxRole, ReadArgs, WriteArgs
+from mailraft.v1 import common_pb2, mailbox_pb2
 
 
 class MailboxCalls(Base):

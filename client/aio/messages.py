@@ -11,19 +11,9 @@ from mailraft.client import calls
 from mailraft.client.aio.bodies import BodyCalls
 from mailraft.client.calls import Mailbox, Messages
 from mailraft.client.incarnations import Guard
-from mailraft.client.options import (
-    ListArgs,
-    MessageView,
-    ReadArgs,
-    WriteArgs,
-)
+from mailraft.client.options import ListArgs, MessageView, ReadArgs, WriteArgs
 from mailraft.client.results import NewMessage, Page, Receipt, Recipient, receipt_of, with_refused
-from mailraft.v1 import (
-    common_pb2,
-    delivery_pb2,
-    message_pb2,
-    message_service_pb2,
-)
+from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, message_service_pb2
 from mailraft.wire import errors, limits
 
 

@@ -8,15 +8,9 @@ from typing import Unpack
 from mailraft.client import calls
 from mailraft.client.aio.base import Base
 from mailraft.client.calls import Mailbox
-from mailraft.client.options import (
-    ReadArgs,
-    SearchArgs,
-)
+from mailraft.client.options import ReadArgs, SearchArgs
 from mailraft.client.results import Page
-from mailraft.v1 import (
-    message_pb2,
-    search_pb2,
-)
+from mailraft.v1 import message_pb2, search_pb2
 from mailraft.wire import limits
 
 

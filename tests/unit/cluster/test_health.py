@@ -96,7 +96,7 @@ async def test_a_router(nodes: Nodes) -> None:
         balancer = router.dispatcher.nodes.balancer
         for place in balancer.table.topology.cluster_places:
             balancer.loads.lost(place.address)
-        assert router.checks()["nodes"] == "none of them answers"
+        assert router.checks()["nodes"] == "no node responds"
     finally:
         await router.stop(drain_s=0, grace_s=0.1)
 
