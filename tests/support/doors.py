@@ -1,4 +1,4 @@
-"""Doors of a gateway on loopback."""
+"""Runs a connection handler of the gateway on a loopback port, for tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 @asynccontextmanager
 async def open_door(serve: Serve) -> AsyncIterator[int]:
-    """Its port."""
+    """Serve connections with the handler on a free loopback port, and yield that port."""
     tasks = []
 
     async def served(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -43,7 +43,7 @@ def missing_requirement() -> str:
 
 @dataclass
 class Postfix:
-    """A running instance. `relayed` holds each external recipient with its message."""
+    """A running Postfix instance. `relayed` holds each external recipient with its message."""
 
     directory: Path
     smtp_port: int
@@ -51,12 +51,15 @@ class Postfix:
     relayed: list[tuple[str, bytes]] = field(default_factory=list)
 
     def log(self) -> str:
-        """Return the mail log."""
+        """Return the content of Postfix's mail log."""
         path = self.directory / "log" / "mail.log"
         return path.read_text(errors="replace") if path.exists() else ""
 
     async def wait_for_empty_queue(self) -> None:
-        """Return when all accepted mail has been delivered. Fail if any was deferred."""
+        """Wait until Postfix has delivered all accepted mail.
+
+        Fail if it has deferred any message.
+        """
         queue = self.directory / "queue"
         async with asyncio.timeout(30):
             # Messages move between the queues in this order, so none is overlooked.
@@ -65,7 +68,9 @@ class Postfix:
         assert not _has_files(queue / "deferred"), self.log()
 
     async def serve_sink(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Accept every message of one SMTP connection."""
+        """Act as the external SMTP server on one connection, and record each message in
+        `relayed`.
+        """
         writer.write(b"220 sink\r\n")
         recipients = []
         while line := (await reader.readline()).decode().rstrip():

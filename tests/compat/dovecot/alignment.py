@@ -9,7 +9,11 @@ from tests.compat.dovecot.protocol import Client, Response, parse
 
 
 async def align(command: str, mailraft: Client, dovecot: Client, succeeded: list[bool]) -> None:
-    """Compensate for a command, given whether it succeeded in mailraft and in Dovecot."""
+    """Bring mailraft and Dovecot back to the same state after a command that they handle
+    differently.
+
+    `succeeded` says whether the command succeeded in mailraft and in Dovecot.
+    """
     verb, _, arguments = command.partition(" ")
     if verb not in ("CREATE", "DELETE", "RENAME", "SUBSCRIBE"):
         return

@@ -37,7 +37,9 @@ _SORT_KEYS = ("ARRIVAL", "CC", "DATE", "FROM", "SIZE", "SUBJECT", "TO", "DISPLAY
 
 @dataclass
 class State:
-    """What the generator knows about the session, from the responses of Dovecot."""
+    """The state of an IMAP session that the command generator needs, taken from Dovecot's
+    responses.
+    """
 
     exists: int = 0
     appended: int = 0
@@ -64,7 +66,7 @@ def is_merged_wrongly(key: str) -> bool:
 
 
 class Generator:
-    """Generates the commands of one session."""
+    """A generator of the random IMAP commands of one session."""
 
     def __init__(self, rng: Random, state: State) -> None:
         self._rng, self._state = rng, state
@@ -81,7 +83,7 @@ class Generator:
         ]
 
     def next(self) -> str:
-        """Return a random command."""
+        """Return a random IMAP command that suits the current state of the session."""
         weights: dict[Callable[[], str], int] = {
             self._append: 8,
             self._select: 3,

@@ -21,7 +21,7 @@ import imap_gateway
 from mailraft.client import AsyncClient
 
 COMMANDS_PER_SESSION = 150
-# After one of these has had different effects, all later responses would differ too.
+# Once one of these commands has had different effects, all later responses would differ too.
 _WRITES = (
     *("APPEND", "COPY", "MOVE", "STORE", "EXPUNGE", "SELECT", "EXAMINE"),
     *("CREATE", "DELETE", "RENAME", "SUBSCRIBE", "UNSUBSCRIBE"),
@@ -30,7 +30,7 @@ _WRITES = (
 
 @dataclass
 class Report:
-    """The totals of a run. A check is the comparison of one fact."""
+    """The totals of a comparison run. A check compares one fact, such as one FETCH item."""
 
     commands: int = 0
     checks: int = 0
@@ -39,7 +39,10 @@ class Report:
 
 
 class Session:
-    """One connection to each server, and a second one to Dovecot for alignment.py."""
+    """One comparison session, which sends the same commands to mailraft and to Dovecot.
+
+    A second connection to Dovecot is used to compensate for intended differences.
+    """
 
     def __init__(
         self, seed: int, mailraft: Client, reference: Client, helper: Client, report: Report
@@ -51,7 +54,7 @@ class Session:
         self._diverged = False
 
     async def run(self, verbose: bool) -> None:
-        """Compare the responses to the commands of this seed."""
+        """Send the commands that this session's seed generates, and compare the responses."""
         generator = Generator(Random(self._seed), self._state)
         prologue = generator.prologue()
         for step in range(COMMANDS_PER_SESSION):
@@ -108,14 +111,14 @@ class Session:
 
 
 class Comparison:
-    """Both servers, and the report of the sessions so far."""
+    """Runs comparison sessions against mailraft and Dovecot, and collects their results."""
 
     def __init__(self, mail: AsyncClient, port: int, reference: Dovecot) -> None:
         self._mail, self._port, self._reference = mail, port, reference
         self.report = Report()
 
     async def run_session(self, seed: int, verbose: bool = False) -> None:
-        """Run one session. Its commands depend only on the seed."""
+        """Run one comparison session on new accounts. Its commands depend only on the seed."""
         user, password = f"user{seed}", imap_gateway.PASSWORD
         await self._mail.create_account(user)
         with (
@@ -141,7 +144,9 @@ class Comparison:
 
 @asynccontextmanager
 async def both_servers(directory: Path) -> AsyncIterator[Comparison]:
-    """Start Dovecot, and a node with a gateway in this process."""
+    """Start Dovecot and an in-process mailraft node with a gateway, and yield a Comparison of
+    them.
+    """
     async with (
         dovecot() as reference,
         imap_gateway.one_node(directory) as address,

@@ -15,7 +15,9 @@ ABSENT = "(absent)"
 
 @dataclass(frozen=True)
 class Mismatch:
-    """One fact on which the two servers disagree."""
+    """One part of a command's response, such as a FETCH item, on which mailraft and Dovecot
+    disagree.
+    """
 
     command: str
     read_only: bool
@@ -25,33 +27,33 @@ class Mismatch:
 
     @property
     def mailraft(self) -> Any:
-        """The value in the response of mailraft."""
+        """The disputed value in mailraft's response."""
         return self.mailraft_facts.get(self.key, ABSENT)
 
     @property
     def dovecot(self) -> Any:
-        """The value in the response of Dovecot."""
+        """The disputed value in Dovecot's response."""
         return self.dovecot_facts.get(self.key, ABSENT)
 
     @property
     def values(self) -> tuple[Any, Any]:
-        """The values of mailraft and of Dovecot."""
+        """The disputed values of mailraft and of Dovecot, in that order."""
         return self.mailraft, self.dovecot
 
     @property
     def item(self) -> str:
-        """The name of the FETCH item, or an empty string for any other fact."""
+        """The name of the disputed FETCH item, or "" if the mismatch is not about a FETCH item."""
         return self.key[2] if self.key[0] == "FETCH" else ""
 
     @property
     def verb(self) -> str:
-        """The name of the command, without UID."""
+        """The name of the IMAP command, without the prefix UID."""
         return self.command.removeprefix("UID ").partition(" ")[0]
 
 
 @dataclass(frozen=True)
 class Difference:
-    """A class of mismatches in which mailraft is correct. A fault never belongs here."""
+    """An intended difference from Dovecot: a class of mismatches in which mailraft is correct."""
 
     name: str
     reason: str
@@ -81,7 +83,10 @@ def _parts(body: list[Any]) -> list[Any]:
 
 
 def _is_outer_superior(mismatch: Mismatch) -> bool:
-    """Return whether Dovecot omits an unsubscribed superior of a name that has CHILDINFO."""
+    """Return whether the mismatch is a parent mailbox that Dovecot omits from RECURSIVEMATCH.
+
+    Dovecot does so when it lists a nearer parent of the subscribed mailbox.
+    """
     if "RECURSIVEMATCH" not in mismatch.command or mismatch.key[0] != "LIST":
         return False
     if mismatch.dovecot != ABSENT or "\\Subscribed" in mismatch.mailraft:

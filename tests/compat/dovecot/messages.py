@@ -21,7 +21,7 @@ _ZONES = ("+0000", "+0200", "-0800", "+0530")
 
 
 def date_time(rng: Random, separator: str) -> str:
-    """Return a time within a few days, in the form of a Date header or of INTERNALDATE."""
+    """Return a random time within a few days, formatted for a Date header or for INTERNALDATE."""
     if rng.random() < 0.4:  # Equal times make SORT use its secondary keys.
         return f"12{separator}Mar{separator}2024 00:00:00 +0000"
     day = separator.join((str(rng.randint(10, 14)), "Mar", "2024"))
@@ -30,7 +30,7 @@ def date_time(rng: Random, separator: str) -> str:
 
 
 def message(rng: Random, number: int, depth: int = 0) -> str:
-    """Return a message that may refer to messages with lower numbers."""
+    """Return a random message that may refer to messages with lower numbers."""
     # The header of an attached message is part of the body, but Dovecot's SEARCH BODY skips it.
     words = ("attached",) if depth else WORDS
     subject = " ".join(rng.choices(words, k=rng.choice((1, 1, 2))))

@@ -11,7 +11,7 @@ from typing import Any
 from tests.compat.dovecot.protocol import Response
 
 Facts = dict[tuple[Any, ...], Any]
-"""Each fact has a key such as ("FETCH", 3, "FLAGS") or ("LIST", "INBOX")."""
+"""The content of a response, keyed by tuples such as ("FETCH", 3, "FLAGS") or ("LIST", "INBOX")."""
 
 _OPAQUE_ITEMS = ("UIDVALIDITY", "HIGHESTMODSEQ", "MODSEQ")
 # Clients act on these codes. All others only explain a failure (RFC 5530).
@@ -36,13 +36,18 @@ def expand(sequence_set: str) -> list[int]:
 
 
 class Normalizer:
-    """Follows one session, since EXPUNGE and EXISTS have a meaning only in sequence."""
+    """Converts the responses of one IMAP session into comparable facts.
+
+    It tracks the message count, because EXPUNGE and EXISTS have a meaning only in sequence.
+    """
 
     def __init__(self) -> None:
         self.exists = 0
 
     def facts(self, response: Response) -> Facts:
-        """Return the facts that the response states."""
+        """Return the content of an IMAP response as a mapping that can be compared between
+        servers.
+        """
         facts: Facts = {("status",): response.status}
         for code in (*response.untagged_codes, response.code):
             if code and (response.status == "OK" or code[0] in ("TRYCREATE", "HASCHILDREN")):

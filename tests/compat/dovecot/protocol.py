@@ -54,7 +54,7 @@ def parse(text: str) -> list[Any]:
 
 
 class Client:
-    """One connection."""
+    """One IMAP connection that sends commands and parses their responses."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer

@@ -37,7 +37,7 @@ async def _run(seed: int, minutes: float, verbose: bool) -> int:
 
 
 def main() -> int:
-    """Return 0 without faults, 1 with faults, and 2 if Dovecot cannot run."""
+    """Run the comparison. Return 0 without faults, 1 with faults, and 2 if Dovecot cannot run."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=1.0, help="0 runs a single session")
     parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9))

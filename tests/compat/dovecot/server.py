@@ -35,13 +35,15 @@ def unavailable_reason() -> str:
 
 
 class Dovecot:
-    """A running instance. Any user name and password are accepted."""
+    """A running Dovecot instance that accepts any user name and password."""
 
     def __init__(self, directory: Path, port: int) -> None:
         self._directory, self.port = directory, port
 
     async def has_crashed(self, user: str) -> bool:
-        """Return whether an assertion failed in a process of this user. The log may lag."""
+        """Return whether a Dovecot process of this user has crashed, waiting briefly for the
+        log.
+        """
         panic = re.compile(rf"imap\({user}\)\S* Panic: ")
         for _ in range(50):
             if panic.search((self._directory / "log").read_text(errors="replace")):

@@ -1,4 +1,4 @@
-"""A local cluster for clients that log in without TLS, which a gateway allows on loopback."""
+"""A local cluster for mail clients that log in without TLS, which a gateway allows on loopback."""
 
 from contextlib import asynccontextmanager
 
@@ -9,7 +9,10 @@ from mailraft.wire import passwords
 
 @asynccontextmanager
 async def plain_gateway(folder):
-    """Yield a client and the IMAP port. The account alice is new, and its password is secret."""
+    """Run a cluster with a gateway, and yield a store client and the IMAP port.
+
+    The cluster has a new account alice with the password `secret`.
+    """
     options = LocalOptions(3, 1, insecure=True, imap_port=0)
     async with LocalCluster(folder / "cluster", options) as cluster:
         await cluster.wait_ready()

@@ -1,4 +1,4 @@
-"""getmail retrieves the mail of a new account without any setup on the server."""
+"""Tests that getmail retrieves the mail of a new account without any setup on the server."""
 
 import asyncio
 import os
@@ -55,7 +55,9 @@ def getmail(home: Path, port: int, mailboxes: str, delete: bool) -> bytes:
 @pytest.mark.skipif(not shutil.which("getmail"), reason="getmail is not installed")
 @pytest.mark.timeout(120)
 async def test_new_account(tmp_path: Path) -> None:
-    """Each message is retrieved once, and deleted mail goes to the default Trash."""
+    """getmail retrieves each message once, and moves deleted messages to the default Trash
+    mailbox.
+    """
     settings = ImapSettings(plain_login=True, default_mailboxes=True)
     async with (
         imap_gateway.one_node(tmp_path / "node") as address,

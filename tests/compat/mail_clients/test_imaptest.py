@@ -1,4 +1,4 @@
-"""Dovecot's imaptest, which the user builds: make imaptest IMAPTEST=path/to/src/imaptest."""
+"""Runs Dovecot's imaptest, which the user supplies: make imaptest IMAPTEST=path/to/src/imaptest."""
 
 import asyncio
 import os
@@ -12,7 +12,7 @@ from tests.compat.mail_clients.plain_gateway import plain_gateway
 
 @pytest.fixture
 def imaptest():
-    """Return the program and the directory of its test scripts."""
+    """Return the imaptest binary and the directory of its test scripts, or skip the test."""
     if not os.environ.get("IMAPTEST"):
         pytest.skip("IMAPTEST does not name an imaptest binary")
     program = Path(os.environ["IMAPTEST"]).resolve()
@@ -24,7 +24,7 @@ def imaptest():
 
 @pytest.mark.timeout(900)
 async def test_the_scripted_tests_of_imaptest_pass(imaptest, tmp_path):
-    """No test group fails, and none is skipped for a missing capability."""
+    """No test group of imaptest fails, and none is skipped because of a missing capability."""
     program, scripts = imaptest
     async with plain_gateway(tmp_path) as (_, port):
         server = ["host=127.0.0.1", f"port={port}", "user=alice", "pass=secret"]

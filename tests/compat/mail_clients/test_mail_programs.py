@@ -1,4 +1,7 @@
-"""Real mail programs at the gateway of real processes. One that is not installed is skipped."""
+"""Tests of real mail clients against a gateway process.
+
+Clients that are not installed are skipped.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +32,14 @@ MAILS, TRIES, PAIRS = 30, 10_000, 25
 
 
 def mail(number: int) -> bytes:
-    """A small one."""
+    """Return a small message whose subject and Message-ID contain the number."""
     head = f"From: bob@example.org\r\nMessage-ID: <{number}@example.org>\r\nSubject: mail {number}"
     return f"{head}\r\nContent-Type: text/plain; charset=utf-8\r\n\r\nGrüße\r\n".encode()
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Alice has mail in her INBOX, and an empty Archive."""
+    """Yield a local cluster in which alice has messages in her INBOX and an empty Archive."""
     async with LocalCluster(tmp_path / "cluster", LocalOptions(3, 1, imap_port=0)) as found:
         await found.wait_ready()
         async with found.client() as client:
@@ -49,7 +52,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
 
 @pytest.fixture
 def imap(cluster: LocalCluster) -> Iterator[IMAPClient]:
-    """With the INBOX open."""
+    """Yield an IMAP client that is logged in as alice and has selected the INBOX."""
     with IMAPClient(*split_address(cluster.imap_address), ssl=False, timeout=60) as found:
         found.starttls(ssl.create_default_context(cafile=f"{cluster.certs_folder}/ca.pem"))
         found.login("alice", "secret")
@@ -58,12 +61,14 @@ def imap(cluster: LocalCluster) -> Iterator[IMAPClient]:
 
 
 def installed(program: str) -> str:
-    """Its path."""
+    """Return the path of a program, or skip the test if it is not installed."""
     return shutil.which(program) or pytest.skip(f"{program} is not installed")
 
 
 def run(home: Path, program: str, *arguments: str | Path) -> bytes:
-    """What it prints."""
+    """Run a program with the given home directory, assert that it succeeds, and return its
+    output.
+    """
     command = [installed(program), *arguments]
     done = subprocess.run(
         command, env={"HOME": str(home)}, capture_output=True, timeout=120, check=False
@@ -116,8 +121,10 @@ sslcacertfile = {certs}/ca.pem
 
 
 @pytest.mark.parametrize("command", SYNCHRONISERS)
-def test_both_ways(command: str, cluster: LocalCluster, imap: IMAPClient, tmp_path: Path) -> None:
-    """New mail, flags and deletions go from each side to the other."""
+def test_synchronization_works_in_both_directions(
+    command: str, cluster: LocalCluster, imap: IMAPClient, tmp_path: Path
+) -> None:
+    """mbsync and offlineimap synchronize new messages, flags and deletions in both directions."""
     config, inbox = tmp_path / "config", tmp_path / "mail/INBOX"
     config.write_text(
         SYNCHRONISERS[command].format(port=imap.port, certs=cluster.certs_folder, home=tmp_path)
@@ -148,7 +155,7 @@ def test_both_ways(command: str, cluster: LocalCluster, imap: IMAPClient, tmp_pa
 
 
 def test_neomutt(cluster: LocalCluster, imap: IMAPClient, tmp_path: Path) -> None:
-    """It reads the first, flags the second, and moves the third."""
+    """NeoMutt can read one message, flag a second, and move a third to another mailbox."""
     (tmp_path / "rc").write_text(
         f"set folder=imap://alice@localhost:{imap.port} spoolfile=+INBOX imap_pass=secret\n"
         f"set ssl_ca_certificates_file={cluster.certs_folder}/ca.pem sort=mailbox-order\n"
@@ -161,7 +168,7 @@ def test_neomutt(cluster: LocalCluster, imap: IMAPClient, tmp_path: Path) -> Non
     env, shown = {"HOME": str(tmp_path), "TERM": "xterm", "LANG": "C.UTF-8"}, b""
     with subprocess.Popen(["timeout", "60", *command], stdin=terminal, stdout=terminal, env=env):
         os.close(terminal)
-        with suppress(OSError):  # when it has ended
+        with suppress(OSError):  # Reading fails once NeoMutt has exited.
             while True:
                 shown += os.read(screen, 65536)
     os.close(screen)
@@ -171,7 +178,7 @@ def test_neomutt(cluster: LocalCluster, imap: IMAPClient, tmp_path: Path) -> Non
 
 
 def test_curl(cluster: LocalCluster, tmp_path: Path) -> None:
-    """It lists, uploads, searches and fetches."""
+    """curl can list mailboxes, and upload, search and fetch messages."""
     trust = ("--ssl-reqd", "--cacert", f"{cluster.certs_folder}/ca.pem")
     curl, url = ("curl", "-sS", "-u", "alice:secret", *trust), f"imap://{cluster.imap_address}"
     (tmp_path / "mail").write_bytes(mail(100))
@@ -182,7 +189,9 @@ def test_curl(cluster: LocalCluster, tmp_path: Path) -> None:
 
 
 def test_imapclient(imap: IMAPClient) -> None:
-    """It parses what is said of every odd mail."""
+    """IMAPClient can parse the envelope, structure and body of every unusual message in the test
+    data.
+    """
     imap.create_folder("Entwürfe/alt")
     odd = [each.read_bytes() for each in sorted((Path(__file__).parents[2] / "data").glob("*.eml"))]
     odd = [each for each in odd if b"\0" not in each]
@@ -194,7 +203,10 @@ def test_imapclient(imap: IMAPClient) -> None:
 
 
 def in_turns(both: tuple[int, int], name: str) -> int:
-    """Two clients at these ports, in mailboxes of their own; how often one saw the other's work."""
+    """Make changes through one gateway port, and check each immediately through the other.
+
+    The two clients use the mailbox `name`. Return the number of changes that the second client saw.
+    """
     with (
         IMAPClient("127.0.0.1", both[0], ssl=False, timeout=60) as does,
         IMAPClient("127.0.0.1", both[1], ssl=False, timeout=60) as sees,
@@ -218,7 +230,7 @@ def in_turns(both: tuple[int, int], name: str) -> int:
 
 
 def test_two_gateways(cluster: LocalCluster, imap: IMAPClient, tmp_path: Path) -> None:
-    """What a client did at one, a client at the other sees in its next command."""
+    """A change made through one gateway is visible to the next command at another gateway."""
     [port], config = ports.choose(1), tmp_path / "second.toml"
     values = {"server": cluster.router_address, "certs_folder": cluster.certs_folder}
     settings.dump(config, {**values, "name": "second", "imap_address": f"127.0.0.1:{port}"})

@@ -1,4 +1,4 @@
-"""Debian's Roundcube, with its default settings, on an account that nobody has prepared."""
+"""Tests Debian's Roundcube, with its default settings, on a newly created account."""
 
 import asyncio
 import http.cookiejar
@@ -58,7 +58,7 @@ def roundcube(folder, imap_port):
 
 
 class Browser:
-    """Sends the requests that Roundcube's pages send."""
+    """A minimal HTTP client that sends the same requests as Roundcube's web pages."""
 
     def __init__(self, port):
         self._port, self._token = port, ""
@@ -79,7 +79,7 @@ class Browser:
 
 
 def use_webmail(folder, imap_port):
-    """Log in, read the message, flag it, move it to the trash, and save a draft."""
+    """Use Roundcube to log in, read a message, flag it, move it to Trash and save a draft."""
     with roundcube(folder, imap_port) as port:
         browser = Browser(port)
         browser.request("_task=login")
@@ -112,7 +112,9 @@ def use_webmail(folder, imap_port):
 )
 @pytest.mark.timeout(300)
 async def test_roundcube_works_on_a_new_account(tmp_path):
-    """It finds the special-use mailboxes, and its changes reach the store."""
+    """Roundcube finds the special-use mailboxes of a new account, and its changes reach the
+    store.
+    """
     async with plain_gateway(tmp_path) as (client, port):
         await client.deliver(MESSAGE, ["alice"])
         await asyncio.to_thread(use_webmail, tmp_path / "roundcube", port)

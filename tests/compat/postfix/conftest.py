@@ -1,4 +1,4 @@
-"""Puts Postfix in front of a gateway, with the settings that docs/mail-server.md gives."""
+"""Fixtures that run Postfix in front of a gateway, with the settings from docs/mail-server.md."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ DOCUMENTED_PORTS = {"lmtp": 2424, "postfix_maps": 2425, "postfix_sasl": 2426}
 
 
 def documented_settings(addresses: dict[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the guide's main.cf settings and submission overrides, without those for TLS."""
+    """Return the main.cf settings and submission overrides of docs/mail-server.md, except for
+    TLS.
+    """
     text = GUIDE.read_text().replace("\\\n", " ")
     for listener, port in DOCUMENTED_PORTS.items():
         text = text.replace(f"127.0.0.1:{port}", addresses[listener])
@@ -38,7 +40,7 @@ def documented_settings(addresses: dict[str, str]) -> tuple[dict[str, str], dict
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def store(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[AsyncClient]:
-    """Return a client of a cluster of one node."""
+    """Yield a client of a single-node cluster, or skip the tests if Postfix cannot run."""
     if reason := postfix_instance.missing_requirement():
         pytest.skip(reason)
     async with (
@@ -50,7 +52,7 @@ async def store(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Async
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def postfix(store: AsyncClient) -> AsyncIterator[postfix_instance.Postfix]:
-    """Return a Postfix instance that uses a gateway for lookups, logins and delivery."""
+    """Yield a Postfix instance that uses a gateway for lookups, logins and delivery."""
     options = GatewayOptions(
         "mail.example.org",
         DOMAINS,

@@ -1,4 +1,4 @@
-"""Mail that is sent through a real Postfix reaches the recipients that virtual(5) prescribes."""
+"""Tests that mail sent through a real Postfix reaches the recipients that virtual(5) prescribes."""
 
 from __future__ import annotations
 
@@ -22,14 +22,16 @@ _serial = itertools.count()
 
 @dataclass
 class Site:
-    """The mail server, as its administrator and its users see it."""
+    """A test mail server (Postfix and the store), with helpers to administer it and to send
+    mail.
+    """
 
     store: AsyncClient
     postfix: Postfix
-    seen: dict[str, set[str]] = field(default_factory=dict)  # message ids by account
+    seen: dict[str, set[str]] = field(default_factory=dict)  # Message ids by account.
 
     async def create(self, account: str, *mailboxes: str, password: bool = False) -> None:
-        """Create an account with these mailboxes."""
+        """Create an account with the given mailboxes, and optionally with the test password."""
         await self.store.create_account(account)
         self.seen[account] = set()
         for name in mailboxes:
@@ -42,9 +44,11 @@ class Site:
         await set_alias(self.store, name, targets)
 
     async def send(self, recipient: str) -> list[str]:
-        """Send a message from outside and return all its copies, or the SMTP code of a refusal.
+        """Send a message from outside, and return where its copies went, or the SMTP rejection
+        code.
 
-        A copy is `account/mailbox`, or the recipient of relayed mail, which includes bounces.
+        A local copy is reported as `account/mailbox`. Relayed mail, which includes bounces, is
+        reported as its recipient.
         """
         subject = f"message {next(_serial)}"
         self.postfix.relayed.clear()
@@ -65,7 +69,10 @@ class Site:
         return sorted(copies)
 
     async def submit(self, login: str, sender: str) -> int:
-        """Log in at the submission port, and return the SMTP code that decides on the sender."""
+        """Log in at the submission port and use a sender address.
+
+        Return the resulting SMTP code.
+        """
 
         def attempt() -> int:
             with smtplib.SMTP("127.0.0.1", self.postfix.submission_port, "client", 30) as smtp:
@@ -88,12 +95,17 @@ class Site:
 
 @pytest.fixture
 def site(store: AsyncClient, postfix: Postfix) -> Site:
-    """Return the site. Tests share the store, so each uses names of its own."""
+    """Return the test mail server.
+
+    The tests share one store, so each uses its own account names.
+    """
     return Site(store, postfix)
 
 
 async def test_forward_and_keep_a_copy(site: Site) -> None:
-    """Every target receives exactly one copy, and the user can still log in and send."""
+    """With "forward and keep a copy", each target gets one copy, and the user can still log in and
+    send.
+    """
     await site.create("alice", password=True)
     await site.create("bob")
     await site.alias("alice@example.org", "alice@example.org", "bob", "alice@example.com")
@@ -104,7 +116,7 @@ async def test_forward_and_keep_a_copy(site: Site) -> None:
 
 
 async def test_forwarding_of_an_account_that_is_named_by_its_address(site: Site) -> None:
-    """Two users may forward to each other without a loop."""
+    """Two accounts that keep a copy can forward to each other without creating a loop."""
     dora, emil = "dora@example.org", "emil@example.org"
     await site.create(dora)
     await site.create(emil)
@@ -114,7 +126,10 @@ async def test_forwarding_of_an_account_that_is_named_by_its_address(site: Site)
 
 
 async def test_extensions_survive_an_alias(site: Site) -> None:
-    """The extension selects a mailbox and reaches external targets. An empty one is ignored."""
+    """An address extension on an alias selects a mailbox and is passed on to external targets.
+
+    An empty extension is ignored.
+    """
     await site.create("dave", "lists", "Work")
     await site.alias("d.smith@example.org", "dave", "dave@example.com")
     assert await site.send("d.smith+lists@example.org") == [
@@ -128,7 +143,7 @@ async def test_extensions_survive_an_alias(site: Site) -> None:
 
 
 async def test_a_stranger_cannot_deliver_to_sent_or_trash(site: Site) -> None:
-    """Such mail goes to the INBOX, also through an alias."""
+    """Mail for `+sent` or `+trash` goes to the INBOX, even if it arrives through an alias."""
     await site.create("gina")
     await site.store.create_mailbox("gina", "sent", role=MailboxRole.SENT)
     await site.store.create_mailbox("gina", "trash", role=MailboxRole.TRASH)
@@ -138,7 +153,9 @@ async def test_a_stranger_cannot_deliver_to_sent_or_trash(site: Site) -> None:
 
 
 async def test_letter_case_does_not_matter(site: Site) -> None:
-    """This also holds for an account and an alias that were created with capital letters."""
+    """Addresses match in any letter case, even for accounts and aliases created with capital
+    letters.
+    """
     assert await site.send("hugo@example.org") == ["550"]
     await site.create("Hugo", password=True)
     await site.alias("Boss@Example.org", "Hugo")
@@ -148,7 +165,9 @@ async def test_letter_case_does_not_matter(site: Site) -> None:
 
 
 async def test_international_domains_match_in_both_forms(site: Site) -> None:
-    """The form in which a name was created does not matter."""
+    """An international domain matches in its Unicode and its ASCII form, whichever form was
+    stored.
+    """
     await site.create("jörg@xn--bcher-kva.example")
     await site.alias("shop@bücher.example", "Jörg@bücher.example")
     for user, domain in itertools.product(
@@ -158,7 +177,9 @@ async def test_international_domains_match_in_both_forms(site: Site) -> None:
 
 
 async def test_quoted_local_parts(site: Site) -> None:
-    """A name with a blank or a comma is one recipient and one owner of its sender address."""
+    """A name that contains a space or a comma remains a single recipient and a single sender
+    owner.
+    """
     await site.create("ida", password=True)
     await site.create("ida, jr", password=True)
     await site.alias("junior@example.org", "ida, jr", '"i d"@example.com')
@@ -170,7 +191,10 @@ async def test_quoted_local_parts(site: Site) -> None:
 
 
 async def test_members_may_send_as_their_alias(site: Site) -> None:
-    """This also holds if the alias has external targets. Other users may not."""
+    """Members of an alias can send as the alias, even if it has external targets.
+
+    Other users cannot.
+    """
     await site.create("kim", password=True)
     await site.create("leo", password=True)
     await site.alias("info@example.org", "kim", "agency@example.com")
@@ -179,7 +203,9 @@ async def test_members_may_send_as_their_alias(site: Site) -> None:
 
 
 async def test_a_catch_all_affects_delivery_only(site: Site) -> None:
-    """It takes no user's mail, and is neither a login name nor a sender address."""
+    """A catch-all takes no existing user's mail, and is neither a login name nor a sender
+    address.
+    """
     await site.create("carl", password=True)
     await site.create("mia")
     await site.alias("@example.net", "carl")
@@ -193,7 +219,9 @@ async def test_a_catch_all_affects_delivery_only(site: Site) -> None:
 
 
 async def test_a_bare_target_is_the_account_of_that_name(site: Site) -> None:
-    """Another account that has the same local part in the alias's domain receives nothing."""
+    """The alias target `carol` reaches only that account, and not the account
+    `carol@example.net`.
+    """
     await site.create("carol")
     await site.create("carol@example.net")
     await site.alias("sales@example.net", "carol")
@@ -201,7 +229,9 @@ async def test_a_bare_target_is_the_account_of_that_name(site: Site) -> None:
 
 
 async def test_an_alias_without_a_target_is_refused(site: Site) -> None:
-    """Postfix does not accept mail that it could only bounce."""
+    """Postfix rejects mail for an alias whose only target was deleted, instead of bouncing it
+    later.
+    """
     await site.store.create_account("finn")
     await site.alias("f@example.org", "finn")
     await site.store.delete_account("finn")

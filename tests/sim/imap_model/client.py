@@ -18,7 +18,7 @@ _NOTIFY = "NOTIFY SET (selected (MessageNew (UID FLAGS) MessageExpunge FlagChang
 
 
 def number_after(name: str, text: str) -> int:
-    """Return the number that follows a name in a response, or 0."""
+    """Return the number that follows `name` in an IMAP response, or 0 if there is none."""
     found = re.search(rf"\b{name} \(?(\d+)", text)
     return int(found[1]) if found else 0
 
@@ -37,7 +37,7 @@ def expand(sequence_set: str) -> list[int]:
 
 @dataclass
 class Entry:
-    """What the client knows of the message with one sequence number. UID 0 is unknown."""
+    """The UID and flags that a client knows for one sequence number. A UID of 0 means unknown."""
 
     uid: int = 0
     flags: Flags | None = None
@@ -45,7 +45,7 @@ class Entry:
 
 @dataclass
 class Cache:
-    """What the client keeps of a mailbox between sessions."""
+    """The state of a mailbox that a client keeps between sessions for resynchronization."""
 
     uid_validity: int
     modseq: int
@@ -53,7 +53,10 @@ class Cache:
 
 
 class Client:
-    """extension is "", "CONDSTORE" or "QRESYNC"; push is "", "IDLE" or "NOTIFY"."""
+    """A simulated IMAP client that builds its view of a mailbox only from the server's responses.
+
+    `extension` is "", "CONDSTORE" or "QRESYNC", and `push` is "", "IDLE" or "NOTIFY".
+    """
 
     def __init__(
         self, name: str, extension: str, push: str, report: Report, log: list[str]
@@ -66,7 +69,7 @@ class Client:
         self.idling = False
         self.caches: dict[str, Cache] = {}
         self.modseq = self._uid_validity = 0
-        self._fetched_modseq = 0  # The highest one since the last tagged response.
+        self._fetched_modseq = 0  # The highest MODSEQ since the last tagged response.
 
     async def connect(self, port: int, account: str) -> None:
         """Open a connection and log in."""
@@ -85,7 +88,9 @@ class Client:
         self.talk, self.idling = None, False
 
     def leave_mailbox(self) -> None:
-        """Cache the messages up to the first one that the client has not fetched yet."""
+        """Leave the selected mailbox, and cache its messages up to the first that is not fetched
+        yet.
+        """
         if self.mailbox:
             cache = self.caches[self.mailbox] = Cache(self._uid_validity, self.modseq)
             for entry in self.view:
@@ -97,7 +102,11 @@ class Client:
     async def send(
         self, command: str, *literals: bytes, first: Callable[[str], None] | None = None
     ) -> list[str]:
-        """Run a command and apply its responses. `first` gets the tagged one before that."""
+        """Run an IMAP command, apply its responses to the client's view, and return them.
+
+        If `on_tagged` is given, it is called with the tagged response before the responses are
+        applied.
+        """
         assert self.talk is not None
         self._log.append(f"{self.name} C: {command:.200}")
         lines = await self.talk(command, *literals)
@@ -111,7 +120,7 @@ class Client:
     async def ok(
         self, command: str, *literals: bytes, first: Callable[[str], None] | None = None
     ) -> list[str]:
-        """Run a command that must succeed."""
+        """Run an IMAP command, check that its result is OK, and return its responses."""
         lines = await self.send(command, *literals, first=first)
         self._report.check(lines[-1].startswith("OK"), f"{self.name}: {command}: {lines[-1]}")
         return lines
@@ -157,7 +166,7 @@ class Client:
                 cached[uid] = flags_in(line) or frozenset()
 
     async def fetch_unknown(self) -> None:
-        """Fetch the messages that EXISTS has announced, and no others."""
+        """Fetch the UID and flags of those messages for which the client does not know them yet."""
         unknown = [n for n, it in enumerate(self.view, 1) if not it.uid or it.flags is None]
         if unknown:
             await self.ok(f"FETCH {','.join(map(str, unknown))} (UID FLAGS)")
@@ -180,7 +189,7 @@ class Client:
         self.modseq, self._fetched_modseq = max(self.modseq, self._fetched_modseq), 0
 
     async def receive(self) -> str:
-        """Wait for one response and apply it."""
+        """Wait for one response from the server, apply it to the client's view, and return it."""
         assert self.talk is not None
         line = await self.talk.line()
         self._report.check(line, f"{self.name}: the connection ended without BYE")

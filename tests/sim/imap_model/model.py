@@ -1,4 +1,4 @@
-"""What the mailboxes of an account must contain. Flags are in lower case."""
+"""The model of what the mailboxes of an account must contain. All flags are in lower case."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ class FaultError(AssertionError):
 
 @dataclass
 class Report:
-    """Counts the checks, and collects the faults."""
+    """The results of a model test run: the numbers of checks and steps, and the faults found."""
 
     checks: int = 0
     steps: int = 0
     faults: list[str] = field(default_factory=list)
 
     def check(self, holds: object, description: str) -> None:
-        """Raise FaultError unless the condition holds."""
+        """Count one check, and raise FaultError unless the condition holds."""
         self.checks += 1
         if not holds:
             raise FaultError(description)
 
     def equal(self, actual: object, expected: object, description: str) -> None:
-        """Raise FaultError unless the values are equal."""
+        """Count one check, and raise FaultError unless the two values are equal."""
         self.checks += 1
         if actual != expected:
             raise FaultError(f"{description}: got {actual!r:.600}, expected {expected!r:.600}")
 
 
 def stored(flags: Flags, mode: str, argument: Flags) -> Flags:
-    """Return the result of STORE with the mode "+", "-" or ""."""
+    """Return the flags that result from a STORE command with the mode "+", "-" or "" (replace)."""
     return {"+": flags | argument, "-": flags - argument, "": argument}[mode]
 
 
 @dataclass(eq=False)
 class Message:
-    """A message. All mailboxes that hold it share its keywords."""
+    """A message in the model. Its keywords are shared by all mailboxes that contain it."""
 
     subject: str
     keywords: Flags
@@ -49,25 +49,25 @@ class Message:
 
 @dataclass
 class Membership:
-    r"""A message in one mailbox. The \Deleted flag belongs to the membership."""
+    r"""The presence of a message in one mailbox, which has its own \Deleted flag."""
 
     message: Message
     deleted: bool = False
 
     @property
     def flags(self) -> Flags:
-        """All flags that IMAP shows."""
+        """The flags that IMAP reports for the message in this mailbox."""
         return self.message.keywords | ({DELETED} if self.deleted else set())
 
     def store(self, mode: str, argument: Flags) -> None:
-        """Apply a STORE command."""
+        """Change the flags of the message as a STORE command with this mode and argument does."""
         flags = stored(self.flags, mode, argument)
         self.message.keywords, self.deleted = flags - {DELETED}, DELETED in flags
 
 
 @dataclass
 class Mailbox:
-    """The messages of a mailbox by ascending UID."""
+    """A mailbox in the model, which holds its messages in ascending order of UID."""
 
     messages: dict[int, Membership] = field(default_factory=dict)
     uid_next: int = 1
@@ -83,9 +83,9 @@ class Mailbox:
         return any(each.message is message for each in self.messages.values())
 
     def existing(self, uids: Iterable[int]) -> list[int]:
-        """Return those of the UIDs that were not expunged, in ascending order."""
+        """Return the given UIDs that still exist in this mailbox, in ascending order."""
         return sorted(self.messages.keys() & set(uids))
 
     def flags(self) -> dict[int, Flags]:
-        """Return the flags by UID."""
+        """Return the flags of each message in this mailbox, by UID."""
         return {uid: each.flags for uid, each in self.messages.items()}

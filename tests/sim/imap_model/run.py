@@ -28,7 +28,7 @@ LOG_LINES = 60
 
 
 class _LoggedErrors(logging.Handler):
-    """Counts each error in the log as a fault."""
+    """A logging handler that records each logged error as a fault of the model test."""
 
     def __init__(self, report: Report, seed: int) -> None:
         super().__init__(logging.ERROR)

@@ -1,4 +1,4 @@
-"""One seeded sequence of random operations on one account."""
+"""One seeded sequence of random IMAP and API operations on one account, checked against a model."""
 
 from __future__ import annotations
 
@@ -47,7 +47,10 @@ async def _no_aliases() -> tuple[()]:
 
 
 class Scenario:
-    """Applies each operation to the server and to the model, and compares the clients' views."""
+    """A random test that applies each operation to both the server and the model.
+
+    After the operations, it compares each client's view of its mailbox with the model.
+    """
 
     def __init__(self, mail: AsyncClient, ports: Sequence[int], seed: int, report: Report) -> None:
         self._mail, self._ports, self._report = mail, ports, report
@@ -62,7 +65,7 @@ class Scenario:
         ]
 
     async def run(self, steps: int, initial_messages: int) -> None:
-        """Raise FaultError at the first fault."""
+        """Run the given number of random operations, and raise FaultError at the first fault."""
         operations = {
             self._append: 10,
             self._store: 20,
@@ -106,7 +109,9 @@ class Scenario:
                 client.disconnect()
 
     async def _prepare(self, client: Client) -> Client:
-        """Bring the client into the selected state, and check what was pushed to it."""
+        """Bring the client into the selected state, and wait for the updates that must be pushed to
+        it.
+        """
         if client.talk is None:
             await client.connect(self._random.choice(self._ports), self._account)
         if not client.mailbox:
@@ -136,12 +141,14 @@ class Scenario:
         self._report.check(all(entry.uid for entry in client.view), "a UID was not sent")
 
     def _choose(self, client: Client) -> tuple[str, str, list[int]]:
-        """Choose messages. Return the command prefix, the sequence set and their UIDs."""
+        """Choose random messages, and return the command prefix, the sequence set and their
+        UIDs.
+        """
         known = [(n, it.uid) for n, it in enumerate(client.view, 1) if it.uid]
         count = len(known) if self._random.random() < 0.08 else self._random.randint(1, 3)
         chosen = self._random.sample(known, min(count, len(known)))
         uids = [uid for _, uid in chosen]
-        # With NOTIFY, sequence numbers can change while a command is on its way.
+        # With NOTIFY, sequence numbers can change while a command is in flight.
         if not chosen or client.push == "NOTIFY" or self._random.random() < 0.5:
             return "UID ", ",".join(map(str, uids)) or "4000000000", uids
         return "", ",".join(str(number) for number, _ in chosen), uids
@@ -168,7 +175,9 @@ class Scenario:
         client.disconnect()
 
     async def _resume_after_one_command(self, client: Client) -> None:
-        """Lose the connection after a command that may have had to hold back an expunge."""
+        """Disconnect after a command that may have had to delay an expunge, and then
+        resynchronize.
+        """
         name = client.mailbox
         if others := [
             it for it in self._active_clients() if it.mailbox == name and it is not client
@@ -328,13 +337,16 @@ class Scenario:
         return [client for client in self._clients if client.mailbox and not client.idling]
 
     async def _race_stores(self, _: Client) -> None:
-        """Let all clients change flags at once. Each has its own keyword, so the order is free."""
+        """Let all clients change flags concurrently.
+
+        Each client changes its own keyword, so the result does not depend on the order.
+        """
         async with asyncio.TaskGroup() as group:
             for client in self._active_clients():
                 group.create_task(self._store(client, f"client{self._clients.index(client)}"))
 
     async def _race_readers(self, writer: Client) -> None:
-        """Let the other clients read while one writes. Their views are checked later."""
+        """Let the other clients read while one client writes. Their views are checked later."""
 
         async def read(client: Client) -> None:
             for _ in range(3):
@@ -349,7 +361,7 @@ class Scenario:
                 await self._random.choice((self._store, self._copy_or_move, self._append))(writer)
 
     async def _read_mailbox(self, port: int, name: str) -> dict[int, tuple[str, Flags | None]]:
-        """Return the subject and flags by UID, as a new client sees them."""
+        """Return the subject and flags of each message by UID, as a new IMAP client sees them."""
         client = Client("auditor", "", "", self._report, self.log)
         try:
             await client.connect(port, self._account)
@@ -396,7 +408,10 @@ class Scenario:
         self._mailboxes = {name: Mailbox() for name in MAILBOXES}
 
     async def _expect_all_closed(self) -> None:
-        """The clients keep their caches, which only a new UIDVALIDITY can invalidate."""
+        """Wait until the server has ended every client's connection with BYE.
+
+        The clients keep their caches, which only a new UIDVALIDITY can invalidate.
+        """
         for client in self._clients:
             if client.talk is not None:
                 await self._expect_bye(client)

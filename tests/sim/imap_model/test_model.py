@@ -12,7 +12,9 @@ from tests.sim.imap_model.run import run_scenario
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_every_client_converges_to_the_model(tmp_path: Path, seed: int) -> None:
-    """Plain, CONDSTORE, QRESYNC, IDLE and NOTIFY clients all see what the model contains."""
+    """Plain, CONDSTORE, QRESYNC, IDLE and NOTIFY clients all see the mailboxes that the model
+    predicts.
+    """
     report = Report()
     await run_scenario(tmp_path, seed, 250, report)
     assert not report.faults, "\n".join(report.faults)

@@ -1,4 +1,4 @@
-"""Addresses have the meaning that Postfix's virtual(5) gives them."""
+"""Tests that the gateway resolves addresses and aliases as Postfix's virtual(5) does."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DOMAINS = ["example.org", "example.net", "bücher.example"]
 
 @pytest.fixture
 async def store(node: str) -> AsyncIterator[AsyncClient]:
-    """Return a client of a store with the accounts alice and bob."""
+    """Yield a client of a node that has the accounts alice and bob."""
     async with AsyncClient(node, insecure=True) as client:
         await client.create_account("bob")
         yield client
@@ -46,14 +46,17 @@ async def query(addresses: Addresses, request: bytes) -> str:
     ],
 )
 def test_spellings_fold_to_one_name(spellings: tuple[str, ...]) -> None:
-    """Case, quoting, normalization and the form of the domain do not matter."""
+    """Addresses that differ in case, quoting, normalization or domain encoding compare equal."""
     assert {fold(each) for each in spellings} == {spellings[0]}
 
 
 async def test_a_failed_listing_defers_unknown_recipients(
     store: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The index may lack an account that was created since the last listing."""
+    """If the name index cannot be refreshed, an unknown address is a temporary failure.
+
+    The index may lack an account that was created since the last listing.
+    """
 
     def fail(**_: object) -> None:
         raise errors.UnavailableError("a shard has no leader")
@@ -71,7 +74,7 @@ async def test_a_failed_listing_defers_unknown_recipients(
 
 @pytest.mark.parametrize("local_part", ["a b", "a,b", 'a"b', "a\\b", "a@b", "a..b", "<a>", '"a"'])
 def test_quoting_is_reversible(local_part: str) -> None:
-    """A local part with special characters remains one local part."""
+    """A local part with special characters is quoted, and parses back to the same address."""
     address = Address(local_part, "example.org")
     assert address.quoted().startswith('"')
     assert Address.parse(address.quoted()) == address
@@ -80,7 +83,10 @@ def test_quoting_is_reversible(local_part: str) -> None:
 async def test_a_certificate_that_is_limited_to_one_domain(
     store: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its aliases can have external targets, and their members can log in and send as them."""
+    """Aliases work with a client certificate that is limited to the accounts of one domain.
+
+    They can have external targets, and their members can log in and send mail as the alias.
+    """
     carol, get_account = "carol@example.org", store.get_account
     await store.create_account(carol)
 
@@ -99,7 +105,11 @@ async def test_a_certificate_that_is_limited_to_one_domain(
 
 
 async def test_forward_and_keep_a_copy(store: AsyncClient) -> None:
-    """Each target is served by either Postfix or LMTP, and the user keeps the address."""
+    """An alias that forwards and keeps a copy reaches each target through Postfix or LMTP, not
+    both.
+
+    The user can still log in and send mail with the address.
+    """
     addresses = Addresses(store, DOMAINS)
     for own in ("alice", "Alice@example.org"):
         await store.set_alias("alice@example.org", [own, "bob", "a@example.com"])
@@ -117,7 +127,9 @@ async def test_forward_and_keep_a_copy(store: AsyncClient) -> None:
 
 
 async def test_an_account_named_by_its_address_can_forward(store: AsyncClient) -> None:
-    """The forwarding is listed and deleted like an alias, and ends with the account."""
+    """An account's forwarding is listed and deleted like an alias, and is deleted with the
+    account.
+    """
     addresses, dora = Addresses(store, DOMAINS), "dora@example.org"
     targets = [dora, "d@example.com"]
     await store.create_account(dora, attributes={"team": "sales"})
@@ -136,7 +148,9 @@ async def test_an_account_named_by_its_address_can_forward(store: AsyncClient) -
 
 
 async def test_a_bare_target_never_reaches_another_account(store: AsyncClient) -> None:
-    """`bob@example.net` may belong to somebody other than `bob`."""
+    """The alias target `bob` reaches the account `bob`, even if `bob@example.net` is another
+    account.
+    """
     await store.create_account("bob@example.net")
     await store.set_alias("sales@example.net", ["bob", "s@example.com"])
     found = await Addresses(store, DOMAINS).targets_of("sales@example.net")
@@ -147,7 +161,11 @@ async def test_a_bare_target_never_reaches_another_account(store: AsyncClient) -
 
 
 async def test_names_match_in_any_spelling(store: AsyncClient) -> None:
-    """A new name is found at once, a deleted one is not, and the oldest spelling has priority."""
+    """Addresses match accounts and aliases in any letter case.
+
+    A new name is found immediately, a deleted name is not found, and the oldest spelling has
+    priority.
+    """
     addresses = Addresses(store, DOMAINS)
     assert await addresses.places("hugo@example.org") == ()
     await store.create_account("Hugo")
@@ -164,7 +182,7 @@ async def test_names_match_in_any_spelling(store: AsyncClient) -> None:
 async def test_unknown_addresses_cannot_force_unlimited_listings(
     store: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Listings stop when the budget is used up, and resume when time has passed."""
+    """The name index stops listing names when its rate limit is reached, and resumes later."""
     monkeypatch.setattr(name_index, "BURST_NAMES", 2 * name_index.SCAN_OVERHEAD_NAMES)
     now_s = 0.0
     index = name_index.NameIndex(store, lambda: now_s)
@@ -179,7 +197,7 @@ async def test_unknown_addresses_cannot_force_unlimited_listings(
 
 
 async def test_a_catch_all_affects_delivery_only(store: AsyncClient) -> None:
-    """It is neither a login name nor a sender address, also when another alias leads to it."""
+    """A catch-all is neither a login name nor a sender address, even through another alias."""
     await store.set_alias("@example.org", ["bob"])
     await store.set_alias("@example.net", ["@example.com"])
     await store.set_alias("old@example.org", ["gone@example.org"])
@@ -193,7 +211,7 @@ async def test_a_catch_all_affects_delivery_only(store: AsyncClient) -> None:
 
 
 async def test_broken_aliases(store: AsyncClient) -> None:
-    """A loop is an error, and an alias without an existing target is an unknown user."""
+    """An alias loop is an error, and an alias without an existing target is an unknown user."""
     await store.set_alias("a", ["b"])
     await store.set_alias("b", ["a+x", "bob"])
     await store.set_alias("typo@example.org", ["alcie"])
@@ -206,7 +224,10 @@ async def test_broken_aliases(store: AsyncClient) -> None:
 
 
 async def test_names_remain_single_values_in_socketmap_replies(store: AsyncClient) -> None:
-    """No name adds a recipient, an owner or a line, and no reply exceeds Postfix's limit."""
+    """Special characters in a name cannot add a recipient, an owner or a line to a socketmap reply.
+
+    No reply exceeds Postfix's size limit.
+    """
     await store.create_account("x, bob")
     await store.set_alias("odd", ["x, bob"])
     await store.set_alias("line", ["a\nb@example.com"])
@@ -224,7 +245,9 @@ async def test_names_remain_single_values_in_socketmap_replies(store: AsyncClien
 
 
 async def test_targets_are_checked_when_they_are_set(store: AsyncClient) -> None:
-    """Unknown names, loops and malformed addresses are refused, and nothing is stored."""
+    """Setting an alias rejects unknown targets, loops and malformed addresses, and stores
+    nothing.
+    """
     await alias_table.set_alias(store, "@example.org", ["bob"])
     await alias_table.set_alias(store, "team@example.org", ["Alice+x", "t@example.com"])
     await alias_table.set_alias(store, "all@example.org", ["team", "bob@example.org"])
@@ -244,7 +267,10 @@ async def test_targets_are_checked_when_they_are_set(store: AsyncClient) -> None
 async def test_a_long_list_is_returned_without_looking_up_its_members(
     store: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Postfix asks several times for each message, and waits for each reply."""
+    """A Postfix lookup of a long alias does not read each member from the store.
+
+    Postfix makes several lookups for each message, and waits for each reply.
+    """
     members, get_account, names = [f"u{n}@example.com" for n in range(100)], store.get_account, []
     await store.set_alias("all@example.org", members)
 

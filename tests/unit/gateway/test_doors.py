@@ -1,4 +1,6 @@
-"""Whoever has to go is told why."""
+"""Tests of the gateway's listeners: connection limits, the reasons for disconnects, and
+readiness.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from mailraft.gateway.server import Gateway, GatewayOptions
 
 
 async def last_line(address: str, said: bytes = b"") -> bytes:
-    """Before the gateway closes the connection."""
+    """Send data on a new connection, and return the last line before the gateway closes it."""
     reader, writer = await asyncio.open_connection(*address.split(":"))
     writer.write(said)
     try:
@@ -28,10 +30,13 @@ async def last_line(address: str, said: bytes = b"") -> bytes:
         writer.close()
 
 
-async def test_full_doors_for_imap_keep_no_mail_out(
+async def test_the_imap_connection_limit_does_not_block_lmtp(
     node: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One connection too many is told so, and counted; so is a silent mail server."""
+    """An IMAP connection over the limit gets BYE and is counted, while LMTP is still served.
+
+    An idle LMTP client gets a timeout reply, and open IMAP connections get BYE at shutdown.
+    """
     monkeypatch.setattr(lmtp, "IDLE_S", 0.05)
     registry, anywhere = CollectorRegistry(), "127.0.0.1:0"
     options = GatewayOptions(
@@ -54,8 +59,10 @@ async def test_full_doors_for_imap_keep_no_mail_out(
     assert registry.get_sample_value(refused, {"door": "imap"}) == 1
 
 
-async def test_rubbish_silence_and_a_huge_literal(node: str, port: int) -> None:
-    """Each ends the connection."""
+async def test_invalid_commands_huge_literals_and_login_timeouts_end_the_connection(
+    node: str, port: int
+) -> None:
+    """Repeated invalid commands, an oversized literal and a login timeout each end with BYE."""
     address = f"127.0.0.1:{port}"
     assert (await last_line(address, b"\xff\0?\r\n" * 30)).startswith(
         b"* BYE Too many invalid commands"
@@ -68,7 +75,9 @@ async def test_rubbish_silence_and_a_huge_literal(node: str, port: int) -> None:
 async def test_a_gateway_without_nodes_is_not_ready(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Though it still has the map."""
+    """A gateway stops being ready when its nodes are gone, although it still has the cluster
+    map.
+    """
     monkeypatch.setattr(server, "LOOK_S", 0.3)
 
     async def until(ready: bool) -> None:

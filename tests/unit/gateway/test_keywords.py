@@ -1,4 +1,6 @@
-"""The spelling of keywords, which the store itself keeps in lower case."""
+"""Tests that the gateway preserves the letter case of keywords, which the store keeps in lower
+case.
+"""
 
 import asyncio
 
@@ -15,34 +17,36 @@ from mailraft.gateway.common.keywords import ATTRIBUTE_PREFIX, ATTRIBUTES_MAX, K
 
 @pytest.fixture
 async def client(node):
-    """A client of a node on which alice has an account."""
+    """Yield a client of a node on which alice has an account."""
     async with AsyncClient(node, insecure=True) as found:
         yield found
 
 
 async def spell(client, *flags, account="alice"):
-    """Return the flags as a new connection presents them."""
+    """Return the flags in the letter case in which a new IMAP connection would report them."""
     spellings = KeywordSpellings(client, account)
     await spellings.load(flags)
     return spellings.spell(flags)
 
 
 async def test_the_first_spelling_is_kept(client):
-    """Later spellings mean the same keyword, and system flags are left alone."""
+    """A keyword keeps the letter case of its first use, and system flags are not changed."""
     await KeywordSpellings(client, "alice").register(["ToDo", "\\Seen", "plain", "toDO"])
     await KeywordSpellings(client, "alice").register(["toDO", "Plain"])
     assert await spell(client, "todo", "plain", "\\Seen", "x") == ["ToDo", "plain", "\\Seen", "x"]
 
 
 async def test_concurrent_writers_lose_no_spelling(client):
-    """Several gateways register keywords at once."""
+    """When several gateways register keywords concurrently, the letter case of each is stored."""
     words = [f"Tag{number}" for number in range(4)]
     await asyncio.gather(*(KeywordSpellings(client, "alice").register([each]) for each in words))
     assert await spell(client, *map(str.lower, words)) == words
 
 
 async def test_keywords_beyond_the_limit_work_in_lower_case(client, caplog):
-    """The attributes are bounded, and the log says that spellings were dropped."""
+    """Keywords that exceed the attribute limit are reported in lower case, and a warning is
+    logged.
+    """
     words = [f"Keyword{number:04}" for number in range(1_000)]
     await KeywordSpellings(client, "alice").register(words)
     assert await spell(client, "keyword0000", "keyword0999") == ["Keyword0000", "keyword0999"]
@@ -51,7 +55,10 @@ async def test_keywords_beyond_the_limit_work_in_lower_case(client, caplog):
 
 
 async def test_an_attribute_cannot_put_syntax_into_a_response(client):
-    """The Kelvin sign becomes k in lower case, but it is not valid in a keyword."""
+    """A stored spelling that is not a valid IMAP keyword is ignored.
+
+    The Kelvin sign becomes k in lower case, but it is not valid in a keyword.
+    """
     inbox = await client.find_mailbox("alice", "INBOX")
     attributes = {f"{ATTRIBUTE_PREFIX}0": "\u212aey Good"}
     await client.update_mailbox("alice", inbox.id, attributes=attributes)
@@ -59,7 +66,7 @@ async def test_an_attribute_cannot_put_syntax_into_a_response(client):
 
 
 async def test_spellings_survive_import_and_export(client, tmp_path):
-    """They come from dovecot-keywords and return there, also when the export is repeated."""
+    """The letter case in a dovecot-keywords file survives an import and repeated exports."""
     await client.create_account(ALICE)
     source, target = tmp_path / "Maildir", tmp_path / "out"
     deliver(source / "cur", f"{NAME.format(1, 1)}:2,a", "1")

@@ -1,4 +1,4 @@
-"""LMTP over a socket, as mail servers speak it."""
+"""Tests of the LMTP protocol over a socket, as an MTA uses it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PATH = b"Return-Path: <carol@example.org>\r\n"
 
 @pytest.fixture
 async def port(mail: AsyncClient) -> AsyncIterator[int]:
-    """Of a door."""
+    """Yield the port of an LMTP server."""
     async with open_door(
         Lmtp(mail, Addresses(mail), "mx.example.org", SpoolBudget(4)).serve
     ) as found:
@@ -30,32 +30,36 @@ async def port(mail: AsyncClient) -> AsyncIterator[int]:
 
 
 def received(minutes_ago: int = 1) -> bytes:
-    """The header that a mail server put in front."""
+    """Return a Received header field, as an MTA prepends it, dated `minutes_ago` minutes ago."""
     when = dt.datetime.now(dt.UTC) - dt.timedelta(minutes=minutes_ago)
     line = f"Received: from x (x [192.0.2.1])\r\n\tby mx; {format_datetime(when)}\r\n"
     return line.encode()
 
 
 async def send(port: int, to: Sequence[str], raw: bytes) -> dict[str, bytes]:
-    """Who did not get it, and why. smtplib reads one answer where LMTP has one a recipient."""
+    """Send a message over LMTP, and return the error reply for each recipient that failed.
+
+    smtplib is not used because it reads one reply after DATA, whereas LMTP sends one per recipient.
+    """
     lines = [b"RCPT TO:<%s>\r\n" % each.encode() for each in to]
     data = raw.replace(b"\r\n.", b"\r\n..")
     answers = await talk(
         port, b"LHLO me\r\nMAIL FROM:<carol@example.org>\r\n", *lines, b"DATA\r\n%s.\r\n" % data
     )
-    said = [line for line in answers if not line.startswith(b"250-")][3:]  # greeting, LHLO, MAIL
+    # Skip three replies: the greeting, LHLO and MAIL.
+    said = [line for line in answers if not line.startswith(b"250-")][3:]
     failed = {
         each: line for each, line in zip(to, said, strict=False) if not line.startswith(b"250")
     }
     taken = [each for each in to if each not in failed]
-    ends = said[len(to) + 1 :] if taken else []  # behind 354
+    ends = said[len(to) + 1 :] if taken else []  # These replies follow the 354.
     assert len(ends) == len(taken)
     pairs = zip(taken, ends, strict=True)
     return failed | {each: line for each, line in pairs if not line.startswith(b"250")}
 
 
 async def stored(mail: AsyncClient, account: str, mailbox: str = "INBOX") -> list[bytes]:
-    """All mail of a mailbox."""
+    """Return the content of every message in a mailbox."""
     return [
         await mail.fetch_body(account, each.id)
         async for each in mail.iter_messages(account, mailbox)
@@ -63,7 +67,7 @@ async def stored(mail: AsyncClient, account: str, mailbox: str = "INBOX") -> lis
 
 
 async def talk(port: int, *lines: bytes) -> list[bytes]:
-    """Everything said at once, as PIPELINING allows; the answers."""
+    """Send all lines at once, as PIPELINING allows, and return the server's reply lines."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(b"".join(lines))
     writer.write_eof()
@@ -73,15 +77,17 @@ async def talk(port: int, *lines: bytes) -> list[bytes]:
     return found.splitlines()
 
 
-async def test_a_mail_comes_as_it_is(mail: AsyncClient, port: int) -> None:
-    """Dots and all, behind who sent it."""
+async def test_a_message_is_stored_unchanged(mail: AsyncClient, port: int) -> None:
+    """A delivered message is stored as it was sent, including leading dots, after a Return-Path."""
     assert await send(port, ["alice@example.org", "bob"], MAIL) == {}
     assert await stored(mail, "alice") == [PATH + MAIL]
     assert await stored(mail, "bob") == [PATH + MAIL]
 
 
-async def test_each_recipient_has_an_answer(mail: AsyncClient, port: int) -> None:
-    """In their order; the mail goes to those who can have it."""
+async def test_each_recipient_gets_a_reply(mail: AsyncClient, port: int) -> None:
+    """Each recipient gets a reply in order, and one recipient's failure does not affect the
+    others.
+    """
     await mail.update_account("bob", max_bytes=10)
     answers = await talk(
         port,
@@ -94,7 +100,7 @@ async def test_each_recipient_has_an_answer(mail: AsyncClient, port: int) -> Non
         b"250 2.1.5",
         b"550 5.1.1",
         b"250 2.1.5",
-        b"354 end w",
+        b"354 end d",
         b"250 2.0.0",
         b"452 4.2.2",
         b"221 2.0.0",
@@ -102,8 +108,10 @@ async def test_each_recipient_has_an_answer(mail: AsyncClient, port: int) -> Non
     assert len(await stored(mail, "alice")) == 1
 
 
-async def test_a_mail_that_comes_again_is_there_once(mail: AsyncClient, port: int) -> None:
-    """The server had no answer the first time. Another mail of the same words is another."""
+async def test_a_retried_message_is_stored_once(mail: AsyncClient, port: int) -> None:
+    """A message that an MTA retries is stored once, but a new one with the same text is stored
+    again.
+    """
     raw = received() + MAIL
     for _ in range(3):
         assert await send(port, ["alice", "bob"], raw) == {}
@@ -111,16 +119,19 @@ async def test_a_mail_that_comes_again_is_there_once(mail: AsyncClient, port: in
     assert (len(await stored(mail, "alice")), len(await stored(mail, "bob"))) == (2, 1)
 
 
-async def test_a_part_of_the_address_names_a_mailbox(mail: AsyncClient, port: int) -> None:
-    """One that is not there is the INBOX."""
+async def test_an_address_extension_selects_a_mailbox(mail: AsyncClient, port: int) -> None:
+    """Mail for `user+name` goes to the mailbox of that name, or to the INBOX if there is none."""
     lists = await mail.create_mailbox("alice", "Lists")
     assert await send(port, ["alice+lists@example.org", "bob+lists@example.org"], MAIL) == {}
     assert (len(await stored(mail, "alice", lists.id)), len(await stored(mail, "alice"))) == (1, 0)
     assert len(await stored(mail, "bob")) == 1
 
 
-async def test_an_alias_stands_for_several(mail: AsyncClient, port: int) -> None:
-    """One that leads elsewhere is left to the mail server, and nothing is lost."""
+async def test_an_alias_delivers_to_each_local_target(mail: AsyncClient, port: int) -> None:
+    """An alias delivers once to each local target.
+
+    One with an external target or a loop is deferred.
+    """
     await mail.set_alias("team@example.org", ["alice", "both"])
     await mail.set_alias("both", ["bob", "alice"])
     await mail.set_alias("away", ["alice", "someone@example.com"])
@@ -131,8 +142,8 @@ async def test_an_alias_stands_for_several(mail: AsyncClient, port: int) -> None
         assert (await send(port, [name], MAIL))[name].startswith(b"451 4.3.5")
 
 
-async def test_a_mail_in_pieces(mail: AsyncClient, port: int) -> None:
-    """BDAT: bytes as they are, with no dot at the end."""
+async def test_bdat_receives_a_message_in_chunks(mail: AsyncClient, port: int) -> None:
+    """BDAT chunks are stored byte for byte, without dot-stuffing or a terminating dot."""
     answers = await talk(
         port,
         b"LHLO me\r\nMAIL FROM:<>\r\nRCPT TO:<alice>\r\n",
@@ -142,16 +153,20 @@ async def test_a_mail_in_pieces(mail: AsyncClient, port: int) -> None:
     assert await stored(mail, "alice") == [b"Return-Path: <>\r\nDelivered-To: alice\r\n" + MAIL]
 
 
-async def test_an_empty_mail(mail: AsyncClient, port: int) -> None:
-    """Its first line is its last."""
+async def test_an_empty_message_is_delivered(mail: AsyncClient, port: int) -> None:
+    """A DATA command that contains only the terminating dot stores just the envelope header
+    fields.
+    """
     await talk(port, b"LHLO me\r\nMAIL FROM:<>\r\nRCPT TO:<alice>\r\nDATA\r\n.\r\n")
     assert await stored(mail, "alice") == [b"Return-Path: <>\r\nDelivered-To: alice\r\n"]
 
 
-async def test_while_no_node_answers_nobody_is_unknown(
+async def test_recipients_are_deferred_while_the_store_is_unavailable(
     mail: AsyncClient, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The mail server tries again, and bounces nothing."""
+    """If the store does not respond, RCPT gets a temporary failure, so that the MTA bounces
+    nothing.
+    """
 
     async def unavailable(*_: object, **__: object) -> None:
         raise errors.UnavailableError("down")
@@ -161,10 +176,12 @@ async def test_while_no_node_answers_nobody_is_unknown(
     assert answers[-1].startswith(b"451 4.3.0")
 
 
-async def test_too_large_a_mail_is_refused_and_forgotten(
+async def test_an_oversized_message_is_rejected_and_discarded(
     mail: AsyncClient, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The connection goes on behind it."""
+    """A message over the size limit gets 552 and is not stored, and the connection remains
+    usable.
+    """
     monkeypatch.setattr(server.limits, "UPLOAD_MAX_BYTES", 100_000)
     begin = b"LHLO me\r\nMAIL FROM:<>\r\nRCPT TO:<alice>\r\n"
     much = b"x" * 200_000 + b"\r\n"
@@ -194,15 +211,20 @@ async def test_too_large_a_mail_is_refused_and_forgotten(
         (b"BDAT 10000000000 LAST\r\n", b"552 5.3.4"),
     ],
 )
-async def test_what_is_wrong_is_said(port: int, said: bytes, code: bytes) -> None:
-    """And too much of it ends the connection."""
+async def test_protocol_errors_get_an_error_reply(port: int, said: bytes, code: bytes) -> None:
+    """Each invalid command gets the matching error reply, and too many errors end the
+    connection.
+    """
     assert (await talk(port, said))[-1].startswith(code)
 
 
-async def test_a_mail_that_comes_again_after_its_mailbox_was_made(
+async def test_a_retry_after_the_mailbox_was_created_is_stored_once(
     mail: AsyncClient, port: int
 ) -> None:
-    """It is where it went the first time, and does not bounce."""
+    """A retry is recognized even if the mailbox that its address extension names was created since.
+
+    The message stays in the INBOX, and the retry does not bounce.
+    """
     raw = received() + MAIL
     assert await send(port, ["alice+lists"], raw) == {}
     made = await mail.create_mailbox("alice", "lists")
@@ -210,10 +232,12 @@ async def test_a_mail_that_comes_again_after_its_mailbox_was_made(
     assert [len(await stored(mail, "alice", each)) for each in ("INBOX", made.id)] == [1, 0]
 
 
-async def test_a_new_account_is_known_whichever_replica_is_behind(
+async def test_a_new_account_is_found_despite_a_lagging_replica(
     mail: AsyncClient, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A mail for it would bounce."""
+    """Recipients are looked up with linearizable reads, so mail for a new account does not
+    bounce.
+    """
     ask = mail.get_account
 
     async def behind(name: str, consistency: Consistency = Consistency.SESSION) -> object:

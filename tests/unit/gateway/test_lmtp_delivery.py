@@ -1,4 +1,4 @@
-"""What LMTP stores: the envelope's header fields, retries, and address extensions."""
+"""Tests of what LMTP stores: envelope header fields, retried messages and address extensions."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from mailraft.gateway.common.stream import Stream
 from mailraft.gateway.lmtp.server import Lmtp
 
 TEXT = b"Subject: hello\r\n\r\ntext\r\n"
-LARGE = TEXT + (b"x" * 78 + b"\r\n") * 15_000  # uploaded, because it exceeds 1 MiB
+LARGE = TEXT + (b"x" * 78 + b"\r\n") * 15_000  # This is uploaded, because it exceeds 1 MiB.
 DELIVERED = b"250 2.0.0 delivered"
 
 
 @pytest.fixture
 async def store(node: str) -> AsyncIterator[AsyncClient]:
-    """A client of a node on which alice and bob have accounts."""
+    """Yield a client of a node on which alice and bob have accounts."""
     async with AsyncClient(node, insecure=True) as client:
         await client.create_account("bob")
         yield client
@@ -36,7 +36,7 @@ async def store(node: str) -> AsyncIterator[AsyncClient]:
 async def connect(
     store: AsyncClient, budget: SpoolBudget | None = None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """Connect to a new LMTP server, which shares nothing with an earlier one but the store."""
+    """Connect to a new LMTP server, which shares only the store with earlier servers."""
     async with open_door(
         Lmtp(store, Addresses(store), "mx", budget or SpoolBudget(4)).serve
     ) as port:
@@ -57,7 +57,7 @@ async def send(
     sender: bytes = b"carol@example.org",
     budget: SpoolBudget | None = None,
 ) -> list[bytes]:
-    """Send a message, and return the last reply for each recipient."""
+    """Send a message over LMTP, and return the final reply for each recipient."""
     async with connect(store, budget) as (reader, writer), asyncio.timeout(60):
         writer.write(b"MAIL FROM:<%b> SIZE=%d\r\n" % (sender, len(data)))
         writer.writelines(b"RCPT TO:<%b>\r\n" % each for each in to)
@@ -67,18 +67,21 @@ async def send(
 
 
 async def stored(store: AsyncClient, account: str = "alice", mailbox: str = "INBOX") -> list[bytes]:
-    """Return the messages of a mailbox."""
+    """Return the content of every message in a mailbox."""
     messages = store.iter_messages(account, mailbox, consistency=Consistency.LINEARIZABLE)
     return [await store.fetch_body(account, each.id) async for each in messages]
 
 
 def received() -> bytes:
-    """Return the field that an MTA prepends."""
+    """Return a Received header field with the current time, as an MTA prepends it."""
     return b"Received: by mx id 1;\r\n\t%b\r\n" % formatdate(localtime=True).encode()
 
 
 async def test_the_envelope_is_prepended(store: AsyncClient) -> None:
-    """A sender's own Return-Path does not replace it, and recipients do not see each other."""
+    """LMTP prepends Return-Path, and Delivered-To only if there is a single recipient.
+
+    A Return-Path that the sender supplied does not replace the envelope's.
+    """
     forged = b"Return-Path: <boss@example.org>\r\n" + TEXT
     await send(store, forged, [b"alice+shop@example.org"])
     await send(store, forged, [b"nobody", b"bob"])
@@ -89,7 +92,7 @@ async def test_the_envelope_is_prepended(store: AsyncClient) -> None:
 
 
 async def test_every_sender_is_accepted(store: AsyncClient) -> None:
-    """The sender appears as it was written, except for control characters."""
+    """Any envelope sender is accepted and stored as written, except for control characters."""
     plain = [b'"a<b>"@x', b'"a\\" SIZE=99999999999 "@x', b"list-size=99999999999@x", b"\xe9@x"]
     senders = {each: each for each in (*plain, b'a"b@x', "é@é".encode(), b"root", b"")}
     senders |= {b"@relay:a@x": b"a@x", b"a\rX: \0\x1b\xc2\x85@x": b"a?X: ???@x"}
@@ -100,7 +103,10 @@ async def test_every_sender_is_accepted(store: AsyncClient) -> None:
 
 
 async def test_a_recipient_cannot_break_a_header_or_a_reply(store: AsyncClient) -> None:
-    """A catch-all accepts any address, and the reply about a forwarding alias quotes it."""
+    """Control characters in a recipient address cannot inject a header field or a reply line.
+
+    A catch-all accepts any address, and the reply about a forwarding alias quotes the address.
+    """
     await store.set_alias("@example.org", ["alice"])
     await store.set_alias("@example.net", ["someone@example.com"])
     await send(store, TEXT, [b'"a\rX: forged"@example.org'])
@@ -113,7 +119,7 @@ async def test_a_recipient_cannot_break_a_header_or_a_reply(store: AsyncClient) 
 
 @pytest.mark.parametrize("text", [TEXT, LARGE], ids=["small", "large"])
 async def test_a_retry_with_fewer_recipients(store: AsyncClient, text: bytes) -> None:
-    """Another gateway recognizes it, although a second copy would exceed the quota."""
+    """Another gateway recognizes a retry with fewer recipients, even if the account is now full."""
     data = received() + text
     await store.update_account("alice", max_bytes=len(data) + 100)
     assert await send(store, data, [b"alice", b"bob"]) == [DELIVERED] * 2
@@ -125,7 +131,9 @@ async def test_a_retry_with_fewer_recipients(store: AsyncClient, text: bytes) ->
 async def test_an_upload_is_not_taken_for_a_delivery(
     store: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first attempt fails after its upload, and the retry has other header fields."""
+    """If an attempt fails after its upload, the retry delivers the message with its own header
+    fields.
+    """
 
     async def fail(*_: object, **__: object) -> None:
         raise errors.UnavailableError("down")
@@ -140,7 +148,7 @@ async def test_an_upload_is_not_taken_for_a_delivery(
 
 
 async def test_a_retry_across_an_upgrade(store: AsyncClient) -> None:
-    """The request id is the one that version 0.4.0 used."""
+    """A message that version 0.4.0 delivered is recognized when it is retried after an upgrade."""
     data = received() + TEXT
     raw = b"Return-Path: <carol@example.org>\r\n" + data
     await store.deliver(raw, ["alice"], request_id=id_of_mail(raw, ""))
@@ -148,8 +156,13 @@ async def test_a_retry_across_an_upgrade(store: AsyncClient) -> None:
     assert await stored(store) == [raw]
 
 
-async def test_when_equal_data_is_one_message(store: AsyncClient) -> None:
-    """Without Received it takes a recent Date and a Message-ID. Otherwise both copies are kept."""
+async def test_a_retry_is_recognized_only_by_received_or_by_date_and_message_id(
+    store: AsyncClient,
+) -> None:
+    """Without a Received field, a retry is recognized only by a recent Date and a Message-ID.
+
+    Otherwise both copies are stored.
+    """
     date, message_id = b"Date: %b\r\n" % formatdate().encode(), b"Message-ID: <1@x>\r\n"
     for data, copies in (
         (date + message_id + TEXT, 1),
@@ -164,7 +177,10 @@ async def test_when_equal_data_is_one_message(store: AsyncClient) -> None:
 
 
 async def test_different_senders_are_different_messages(store: AsyncClient) -> None:
-    """That holds even if the data has a Return-Path, or the senders look alike in the header."""
+    """Identical data from two envelope senders is stored twice.
+
+    That holds even if the data has a Return-Path, or if the senders look alike in the header.
+    """
     data = b"Return-Path: <list@x>\r\n" + received() + TEXT
     for sender in (b"a\1@x", b"a\2@x"):
         await send(store, data, sender=sender)
@@ -172,7 +188,10 @@ async def test_different_senders_are_different_messages(store: AsyncClient) -> N
 
 
 async def test_an_extension_cannot_reach_a_misleading_mailbox(store: AsyncClient) -> None:
-    """Sent, Drafts, Trash and their children are closed by role and by name. Junk is open."""
+    """An address extension can select Junk, but not Sent, Drafts, Trash or their children.
+
+    Those mailboxes are recognized both by role and by name.
+    """
     sent = await store.create_mailbox("alice", "Out", role=MailboxRole.SENT)
     trash = await store.create_mailbox("alice", "Trash", role=MailboxRole.TRASH)
     junk = await store.create_mailbox("alice", "Spam", role=MailboxRole.JUNK)
@@ -186,7 +205,10 @@ async def test_an_extension_cannot_reach_a_misleading_mailbox(store: AsyncClient
 
 
 async def test_a_silent_sender_delays_nobody(store: AsyncClient) -> None:
-    """It holds all of the memory, and there is one slot for writes. Its share is freed later."""
+    """A stalled sender that holds the whole memory budget does not delay other deliveries.
+
+    There is only one write slot. The sender's share of the budget is released when it disconnects.
+    """
     budget = SpoolBudget(writes_max=1, memory_max_bytes=1_000)
     async with connect(store, budget) as (reader, writer):
         writer.write(b"MAIL FROM:<>\r\nRCPT TO:<bob>\r\nBDAT 1000\r\n%bBDAT 9\r\n" % (b"x" * 1000))
@@ -210,7 +232,10 @@ async def test_a_silent_sender_delays_nobody(store: AsyncClient) -> None:
 async def test_an_account_that_is_replaced_after_rcpt_defers_the_message(
     tmp_path: Path, feature_level: int, data: bytes, recreated: bool
 ) -> None:
-    """A message neither bounces nor reaches a later account of the name that RCPT resolved."""
+    """If an account is deleted or recreated after RCPT, LMTP defers the message.
+
+    The message neither bounces nor reaches the later account of the same name.
+    """
     async with one_node(tmp_path, feature_level) as node, AsyncClient(node, insecure=True) as store:
         for account in ("alice", "bob", "carol"):
             await store.create_account(account)
@@ -231,14 +256,16 @@ async def test_an_account_that_is_replaced_after_rcpt_defers_the_message(
 
 
 async def test_a_full_spool_defers_the_message(store: AsyncClient) -> None:
-    """Nothing of it is stored, and the rest of its data is not taken for commands."""
+    """If the spool is full, a message gets 452 and is not stored, and its data is not run as
+    commands.
+    """
     replies = await send(store, LARGE, [b"alice", b"bob"], budget=SpoolBudget(total_max_bytes=MIB))
     assert [each[:9] for each in replies] == [b"452 4.3.1"] * 2
     assert await stored(store) == []
 
 
 async def test_the_end_of_a_long_line_is_not_a_command(store: AsyncClient) -> None:
-    """The line gets one reply, however long it is."""
+    """An overlong LMTP command line gets exactly one error reply, however long it is."""
     async with connect(store) as (reader, writer):
         writer.write(b"x" * 300_000 + b"\r\nNOOP\r\n")
         writer.write_eof()
@@ -246,7 +273,10 @@ async def test_the_end_of_a_long_line_is_not_a_command(store: AsyncClient) -> No
 
 
 async def test_dot_stuffing_is_removed_wherever_the_data_is_split() -> None:
-    """Bare CR and LF are data, and what follows the terminator is left for the next command."""
+    """Dot-stuffing is removed correctly however the input is split into reads.
+
+    Bare CR and LF are data, and input after the terminator is left for the next command.
+    """
 
     class Reader:
         def __init__(self, data: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Logins belong to one incarnation of an account, and so do their throttles."""
+"""Tests that logins and login throttles belong to one incarnation of an account."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HASH = passwords.hashed("secret")
 
 @pytest.fixture
 async def mail(node: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
-    """A client. Alice has a password, and two failures throttle an account."""
+    """Yield a client on which alice has a password. Two failed logins throttle an account."""
     monkeypatch.setattr(logins, "SLOW_FIRST_S", 0.0)
     monkeypatch.setattr(logins, "FOR_ACCOUNT_MAX", 2)
     async with AsyncClient(node, insecure=True) as client:
@@ -33,12 +33,14 @@ async def mail(node: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Asyn
 
 @pytest.fixture
 def gate(mail: AsyncClient) -> Logins:
-    """Logins whose clock stands still."""
+    """Return an authenticator whose clock does not advance, so that failures are never
+    forgotten.
+    """
     return Logins(mail, Addresses(mail), now=lambda: 0.0)
 
 
 async def recreate(mail: AsyncClient) -> Login:
-    """Replace alice by a new account with the same password."""
+    """Replace alice with a new account that has the same password, and return its identity."""
     await mail.delete_account("alice")
     account = await mail.create_account("alice")
     await mail.set_password("alice", HASH)
@@ -46,7 +48,7 @@ async def recreate(mail: AsyncClient) -> Login:
 
 
 async def guess(gate: Logins, *names: str) -> None:
-    """Send a wrong password for each name, and expect that it is checked."""
+    """Log in with a wrong password for each name, and assert that no attempt is throttled."""
     for name in names:
         with pytest.raises(LoginFailedError) as refused:
             await gate.authenticate(name, "wrong", STRANGER)
@@ -54,7 +56,7 @@ async def guess(gate: Logins, *names: str) -> None:
 
 
 async def test_a_new_account_is_not_throttled(mail: AsyncClient, gate: Logins) -> None:
-    """The failures of its predecessor do not count."""
+    """Failed logins for a deleted account do not throttle a new account with the same name."""
     await guess(gate, "alice", "Alice@example.org")
     with pytest.raises(LoginThrottledError):
         await gate.authenticate("alice", "secret", HOME)
@@ -63,7 +65,9 @@ async def test_a_new_account_is_not_throttled(mail: AsyncClient, gate: Logins) -
 
 
 async def test_a_former_owners_address_is_not_exempt(mail: AsyncClient, gate: Logins) -> None:
-    """Only addresses from which this incarnation has logged in bypass its throttle."""
+    """An IP address that the previous account's owner used does not bypass the new account's
+    throttle.
+    """
     await gate.authenticate("alice", "secret", HOME)
     await recreate(mail)
     await guess(gate, "alice", "alice")
@@ -72,14 +76,16 @@ async def test_a_former_owners_address_is_not_exempt(mail: AsyncClient, gate: Lo
 
 
 async def test_an_unknown_name_is_throttled_like_an_account(gate: Logins) -> None:
-    """Otherwise the response would reveal which accounts exist."""
+    """An unknown login name is throttled too, so that responses do not reveal which accounts
+    exist.
+    """
     await guess(gate, "nobody", "NOBODY")
     with pytest.raises(LoginThrottledError):
         await gate.authenticate("Nobody", "wrong", STRANGER)
 
 
 async def test_a_catch_all_is_no_login_name(mail: AsyncClient, gate: Logins) -> None:
-    """Guesses for other addresses of the domain do not throttle its target either."""
+    """An address that only a catch-all matches cannot log in, and does not throttle the target."""
     await mail.set_alias("@example.org", ["alice"])
     with pytest.raises(LoginFailedError):
         await gate.authenticate("anybody@example.org", "secret", HOME)
@@ -91,7 +97,11 @@ async def test_a_catch_all_is_no_login_name(mail: AsyncClient, gate: Logins) -> 
 async def test_a_login_never_yields_a_later_account(
     mail: AsyncClient, gate: Logins, monkeypatch: pytest.MonkeyPatch, old_node: bool
 ) -> None:
-    """The account is replaced right after the check. A node before 0.5.0 returns no state."""
+    """If an account is recreated just after its password is checked, the login is not for the new
+    one.
+
+    Nodes before 0.5.0 return no state, so the login then fails temporarily.
+    """
     first, verify = await mail.get_account("alice"), mail.verify_login
 
     async def verify_and_replace(account_id: str, password: str) -> login_pb2.CheckPasswordResponse:
@@ -121,7 +131,9 @@ async def ask_sasl(gate: Logins, message: str) -> list[str]:
 
 
 async def test_sasl_reports_a_throttle_as_temporary(gate: Logins) -> None:
-    """Postfix then answers 454 instead of 535."""
+    """SASL reports a throttled login as a temporary failure, so Postfix replies 454 instead of
+    535.
+    """
     await guess(gate, "alice", "alice")
     reply = await ask_sasl(gate, "\0alice\0secret")
     assert reply[0] == "FAIL"
@@ -129,7 +141,9 @@ async def test_sasl_reports_a_throttle_as_temporary(gate: Logins) -> None:
 
 
 async def test_sasl_names_stay_in_their_field(mail: AsyncClient, gate: Logins) -> None:
-    """Control characters are escaped, so that two accounts never get the same name."""
+    """SASL replies percent-encode separators in user names, so a name cannot add fields or
+    lines.
+    """
     assert (await ask_sasl(gate, "\0a\tb\nc\0wrong"))[:3] == ["FAIL", "1", "user=a%09b%0Ac"]
     await mail.create_account("al ice")
     await mail.set_password("al ice", HASH)
@@ -138,5 +152,5 @@ async def test_sasl_names_stay_in_their_field(mail: AsyncClient, gate: Logins) -
 
 @pytest.mark.parametrize("message", ["bob\0alice\0secret", "alice\0secret", "\0alice\0secret\0"])
 async def test_sasl_refuses_other_identities_and_bad_messages(gate: Logins, message: str) -> None:
-    """RFC 4616 section 2 requires it."""
+    """SASL PLAIN rejects a different authorization identity and malformed messages (RFC 4616)."""
     assert (await ask_sasl(gate, message))[0] == "FAIL"

@@ -1,4 +1,4 @@
-"""Tests of certificate renewal and of readiness."""
+"""Tests of the gateway's TLS certificate renewal and readiness probe."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def write_certificate(folder: Path, key_type: str) -> bytes:
 def presented_certificate(
     tls: ServerTls, host: str | None, version: ssl.TLSVersion
 ) -> bytes | None:
-    """Do a handshake in memory, and return the certificate that the server sent."""
+    """Perform a TLS handshake in memory, and return the certificate that the server sent."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.maximum_version = version
@@ -53,7 +53,10 @@ def presented_certificate(
 
 @pytest.mark.parametrize(("old", "new"), [("EC", "RSA"), ("RSA", "EC"), ("EC", "EC")])
 def test_a_renewed_certificate_replaces_the_old_one(tmp_path: Path, old: str, new: str) -> None:
-    """This holds for any key type, with and without SNI. A broken renewal changes nothing."""
+    """A renewed certificate is served for any key type, with and without SNI.
+
+    If the new files cannot be loaded, the previous certificate remains in use.
+    """
     write_certificate(tmp_path, old)
     tls = ServerTls(tmp_path / "cert.pem", tmp_path / "key.pem")
     renewed = write_certificate(tmp_path, new)
@@ -68,7 +71,7 @@ def test_a_renewed_certificate_replaces_the_old_one(tmp_path: Path, old: str, ne
 async def test_the_log_says_why_the_gateway_is_not_ready(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The reason that /readyz gives is logged when the store stops answering."""
+    """When the store stops responding, the reason that /readyz reports is also logged."""
     async with AsyncExitStack() as stack:
         async with imap_gateway.one_node(tmp_path) as node:
             readiness = Readiness(await stack.enter_async_context(AsyncClient(node, insecure=True)))
@@ -77,5 +80,5 @@ async def test_the_log_says_why_the_gateway_is_not_ready(
             assert not readiness.failure
         with caplog.at_level(logging.WARNING, "mailraft.gateway.readiness"):
             await readiness.probe(0.2)
-    assert readiness.failure.startswith("the store does not answer: ")
+    assert readiness.failure.startswith("the store does not respond: ")
     assert f"not ready: {readiness.failure}" in caplog.messages

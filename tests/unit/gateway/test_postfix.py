@@ -1,4 +1,4 @@
-"""What Postfix asks: lookups and passwords."""
+"""Tests of the socketmap and SASL servers that Postfix queries, and of login throttling."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from mailraft.wire import passwords
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Refusals take their time; here a little of it."""
+    """Shorten the delay after a failed login, so that the tests run quickly."""
     monkeypatch.setattr(logins, "SLOW_FIRST_S", 0.001)
 
 
 @pytest.fixture
 async def asked(mail: AsyncClient) -> Logins:
-    """Alice's password is `geheim`, and she is `info` too."""
+    """Return an authenticator. The account alice has the password `geheim` and the alias `info`."""
     await mail.set_password("alice", passwords.hashed("geheim"))
     await mail.set_alias("info@example.org", ["alice"])
     return Logins(mail, Addresses(mail, ["example.org"]))
 
 
 async def look_up(port: int, *questions: str) -> list[str]:
-    """As postmap -q does, all over one connection."""
+    """Send socketmap requests over one connection, as `postmap -q` does, and return the replies."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     found = []
     for question in questions:
@@ -43,10 +43,10 @@ async def look_up(port: int, *questions: str) -> list[str]:
     return found
 
 
-async def test_postfix_knows_whom_there_is(
-    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Nobody is unknown while no node answers."""
+async def test_socketmap_lookups(mail: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Socketmap lookups find accounts, aliases and senders, and return TEMP while the store is
+    down.
+    """
     await mail.set_alias("info@example.org", ["alice", "x@example.com"])
     async with open_door(Maps(Addresses(mail, ["example.org"])).serve) as port:
         assert await look_up(
@@ -78,8 +78,8 @@ async def test_postfix_knows_whom_there_is(
         assert (await look_up(port, "mailboxes alice"))[0].startswith("TEMP")
 
 
-async def test_what_is_no_question_ends_the_connection(mail: AsyncClient) -> None:
-    """Nothing behind it can be understood."""
+async def test_a_malformed_netstring_ends_the_connection(mail: AsyncClient) -> None:
+    """The socketmap server closes the connection after a request that is not a valid netstring."""
     async with open_door(Maps(Addresses(mail)).serve) as port:
         for wrong in (b"hello", b"99999999999:x,", b":,", b"3:abcd"):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -89,8 +89,8 @@ async def test_what_is_no_question_ends_the_connection(mail: AsyncClient) -> Non
             writer.close()
 
 
-async def test_postfix_asks_for_passwords(asked: Logins) -> None:
-    """In both ways that mail programs have; answers come in any order."""
+async def test_sasl_plain_and_login(asked: Logins) -> None:
+    """The SASL server supports PLAIN and LOGIN, and handles several requests concurrently."""
 
     def encoded(text: str) -> str:
         return b64encode(text.encode()).decode()
@@ -128,10 +128,12 @@ async def test_postfix_asks_for_passwords(asked: Logins) -> None:
         }
 
 
-async def test_who_guesses_is_not_checked_any_more(
+async def test_repeated_failures_throttle_an_account(
     asked: Logins, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The owner, who logged in from elsewhere before, still gets in."""
+    """After repeated wrong passwords, an account accepts logins only from addresses it has used
+    before.
+    """
     monkeypatch.setattr(logins, "FOR_ACCOUNT_MAX", 3)
     assert (await asked.authenticate("alice", "geheim", "192.0.2.1")).account_id == "alice"
     for _ in range(3):
@@ -142,8 +144,12 @@ async def test_who_guesses_is_not_checked_any_more(
     assert (await asked.authenticate("alice", "geheim", "192.0.2.1")).account_id == "alice"
 
 
-async def test_guesses_from_one_address_end(asked: Logins, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever the accounts; and are forgotten after a while."""
+async def test_repeated_failures_throttle_an_ip_address(
+    asked: Logins, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Failed logins throttle their IP address, whichever accounts they were for, until they
+    decay.
+    """
     monkeypatch.setattr(logins, "FROM_ADDRESS_MAX", 3)
     for name in ("a", "b", "c"):
         with pytest.raises(LoginFailedError):
@@ -154,10 +160,10 @@ async def test_guesses_from_one_address_end(asked: Logins, monkeypatch: pytest.M
     assert (await asked.authenticate("alice", "geheim", "198.51.100.7")).account_id == "alice"
 
 
-async def test_guesses_sent_at_once_meet_the_limit(
+async def test_concurrent_guesses_are_throttled(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """From any addresses of one network of IPv6."""
+    """Concurrent wrong passwords from different addresses in one IPv6 /64 share a single limit."""
     monkeypatch.setattr(logins, "FROM_ADDRESS_MAX", 2)
     monkeypatch.setattr(logins, "CHECKS_AT_ONCE", 2)
     seen: list[logins.Attempt] = []
@@ -167,8 +173,10 @@ async def test_guesses_sent_at_once_meet_the_limit(
     assert [each.outcome for each in seen].count("limited") >= 17
 
 
-async def test_an_alias_for_all_others_of_a_domain(mail: AsyncClient) -> None:
-    """It takes nobody's mail, and leads to an address that Postfix can deliver to."""
+async def test_a_catch_all_matches_only_unknown_addresses(mail: AsyncClient) -> None:
+    """A catch-all takes no existing user's mail, and expands to an address that Postfix can deliver
+    to.
+    """
     for domain in ("example.org", "example.net"):
         await mail.set_alias(f"@{domain}", ["bob"])
     async with open_door(Maps(Addresses(mail, ["example.org"])).serve) as port:
@@ -177,8 +185,8 @@ async def test_an_alias_for_all_others_of_a_domain(mail: AsyncClient) -> None:
     assert found == ["NOTFOUND ", "OK bob@example.org", "OK bob@example.org"]
 
 
-async def test_an_account_that_was_just_found_is_asked_for_again(mail: AsyncClient) -> None:
-    """An alias that takes its place counts at once."""
+async def test_address_lookups_are_not_cached(mail: AsyncClient) -> None:
+    """An alias that replaces a deleted account takes effect in the very next lookup."""
     addresses = Addresses(mail)
     assert await addresses.places("alice@example.org") == (("alice", ""),)
     await mail.delete_account("alice", force=True)

@@ -1,4 +1,4 @@
-"""Spools keep incoming messages intact within the gateway's budget."""
+"""Tests that spools keep incoming messages intact and stay within the gateway's budget."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from mailraft.gateway.common.spool import MIB, SpoolBudget, SpooledMessage, Spoo
 
 
 async def test_memory_stays_within_the_budget_and_data_intact() -> None:
-    """Any range reads back as it was written, whether it is in memory, in the file or in both."""
+    """Spools respect the memory limit, and any range reads back intact from memory, the file or
+    both.
+    """
     rng, budget = random.Random(1), SpoolBudget(memory_max_bytes=50_000)
     with ExitStack() as stack:
         spools = [(stack.enter_context(budget.open()), bytearray(b"head")) for _ in range(8)]
@@ -32,7 +34,9 @@ async def test_memory_stays_within_the_budget_and_data_intact() -> None:
 
 
 async def test_one_account_cannot_use_up_the_total() -> None:
-    """Its limit covers all its connections, and leaves room for other accounts and for LMTP."""
+    """An account's spool limit covers all its connections, and leaves capacity for other
+    senders.
+    """
     budget = SpoolBudget(total_max_bytes=300, account_max_bytes=100)
     with budget.open("alice") as first, budget.open("alice") as second, budget.open() as lmtp:
         await first.write(bytes(100))
@@ -48,7 +52,7 @@ async def test_one_account_cannot_use_up_the_total() -> None:
 async def test_without_a_temporary_directory_memory_is_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A gateway on a read-only file system still accepts large messages."""
+    """A gateway that cannot create temporary files still accepts messages that fit in memory."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     with SpoolBudget(memory_max_bytes=3 * MIB).open() as spool:
         await spool.write(bytes(3 * MIB))

@@ -1,4 +1,4 @@
-"""An alias never delivers to a later account that has the name of a deleted target."""
+"""Tests that an alias never delivers to a later account with the name of a deleted target."""
 
 from __future__ import annotations
 
@@ -37,7 +37,11 @@ async def recreate(store: AsyncClient, account: str = "alice") -> None:
 
 @pytest.mark.parametrize("target", ["alice", "Alice+lists@example.org"])
 async def test_an_alias_of_a_deleted_account_is_unknown(store: AsyncClient, target: str) -> None:
-    """The new account gets no mail, login name or sender address until the alias is set again."""
+    """An account that reuses a name does not inherit the old account's alias until that is set
+    again.
+
+    The alias gives it no mail, no login name and no sender address.
+    """
     addresses = Addresses(store, DOMAINS)
     await store.set_alias(INFO, [target])
     await recreate(store)
@@ -52,7 +56,9 @@ async def test_an_alias_of_a_deleted_account_is_unknown(store: AsyncClient, targ
 
 @pytest.mark.parametrize("external_count", [0, 100])
 async def test_the_other_targets_remain(store: AsyncClient, external_count: int) -> None:
-    """Only the stale target is dropped, from a short list and from a long one."""
+    """When one member of an alias is recreated, the other members remain, in short and long
+    aliases.
+    """
     others = ["bob@example.org", *(f"u{n}@example.com" for n in range(external_count))]
     await store.set_alias(INFO, ["alice@example.org", *others])
     await recreate(store)
@@ -60,7 +66,7 @@ async def test_the_other_targets_remain(store: AsyncClient, external_count: int)
 
 
 async def test_a_stale_alias_hides_no_other_name(store: AsyncClient) -> None:
-    """The new account receives mail for its own address, but not that of the old catch-all."""
+    """A recreated account receives mail for its own address, but not through the old catch-all."""
     addresses = Addresses(store, DOMAINS)
     await store.set_alias("alice@example.org", ["alice"])
     await store.set_alias("@example.org", ["alice"])
@@ -70,7 +76,7 @@ async def test_a_stale_alias_hides_no_other_name(store: AsyncClient) -> None:
 
 
 async def test_an_alias_that_is_set_in_advance_serves_one_account(store: AsyncClient) -> None:
-    """A target that does not exist yet refers to the next account of that name only."""
+    """An alias target that does not exist yet refers only to the next account of that name."""
     addresses = Addresses(store, DOMAINS)
     await store.delete_account("alice")
     await alias_table.set_alias(store, INFO, ["alice"], force=True)
@@ -81,7 +87,7 @@ async def test_an_alias_that_is_set_in_advance_serves_one_account(store: AsyncCl
 
 
 async def test_forwarding_does_not_reach_a_later_account(store: AsyncClient) -> None:
-    """The forwarding addresses of an account become stale in the same way as alias targets."""
+    """An account's forwarding address does not reach a later account with the target's name."""
     addresses, dora = Addresses(store, DOMAINS), "dora@example.org"
     await store.create_account(dora)
     await alias_table.set_alias(store, dora, [dora, "alice"])
@@ -91,7 +97,9 @@ async def test_forwarding_does_not_reach_a_later_account(store: AsyncClient) -> 
 
 
 async def test_rewriting_an_alias_does_not_revive_a_stale_target(store: AsyncClient) -> None:
-    """Renaming another member drops the stale target, and renaming the new account skips it."""
+    """Renaming an account never reconnects an alias to a later account with a deleted member's
+    name.
+    """
     await store.set_alias(INFO, ["alice", "bob"])
     await recreate(store)
     references = await AliasReferences.load(store)
