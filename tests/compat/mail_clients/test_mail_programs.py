@@ -124,7 +124,7 @@ sslcacertfile = {certs}/ca.pem
 def test_synchronization_works_in_both_directions(
     command: str, cluster: LocalCluster, imap: IMAPClient, tmp_path: Path
 ) -> None:
-    """mbsync and offlineimap synchronize new messages, flags and deletions in both directions."""
+    """Both mbsync and offlineimap synchronize messages, flags and deletions in each direction."""
     config, inbox = tmp_path / "config", tmp_path / "mail/INBOX"
     config.write_text(
         SYNCHRONISERS[command].format(port=imap.port, certs=cluster.certs_folder, home=tmp_path)
@@ -178,7 +178,7 @@ def test_neomutt(cluster: LocalCluster, imap: IMAPClient, tmp_path: Path) -> Non
 
 
 def test_curl(cluster: LocalCluster, tmp_path: Path) -> None:
-    """curl can list mailboxes, and upload, search and fetch messages."""
+    """The curl tool can list mailboxes, and upload, search and fetch messages."""
     trust = ("--ssl-reqd", "--cacert", f"{cluster.certs_folder}/ca.pem")
     curl, url = ("curl", "-sS", "-u", "alice:secret", *trust), f"imap://{cluster.imap_address}"
     (tmp_path / "mail").write_bytes(mail(100))

@@ -198,7 +198,7 @@ async def test_an_oversized_message_is_rejected_and_discarded(
 
 
 @pytest.mark.parametrize(
-    ("said", "code"),
+    ("commands", "code"),
     [
         (b"EHLO me\r\n", b"500 5.5.1 this is LMTP"),
         (b"MAIL FROM:<a>\r\n", b"503"),
@@ -211,11 +211,11 @@ async def test_an_oversized_message_is_rejected_and_discarded(
         (b"BDAT 10000000000 LAST\r\n", b"552 5.3.4"),
     ],
 )
-async def test_protocol_errors_get_an_error_reply(port: int, said: bytes, code: bytes) -> None:
+async def test_protocol_errors_get_an_error_reply(port: int, commands: bytes, code: bytes) -> None:
     """Each invalid command gets the matching error reply, and too many errors end the
     connection.
     """
-    assert (await talk(port, said))[-1].startswith(code)
+    assert (await talk(port, commands))[-1].startswith(code)
 
 
 async def test_a_retry_after_the_mailbox_was_created_is_stored_once(
