@@ -55,9 +55,7 @@ def getmail(home: Path, port: int, mailboxes: str, delete: bool) -> bytes:
 @pytest.mark.skipif(not shutil.which("getmail"), reason="getmail is not installed")
 @pytest.mark.timeout(120)
 async def test_new_account(tmp_path: Path) -> None:
-    """getmail retrieves each message once, and moves deleted messages to the default Trash
-    mailbox.
-    """
+    """The getmail client retrieves each message once, and moves deleted ones to Trash."""
     settings = ImapSettings(plain_login=True, default_mailboxes=True)
     async with (
         imap_gateway.one_node(tmp_path / "node") as address,
