@@ -199,16 +199,16 @@ def header(raw: bytes, blob_id: str = "B1-0") -> blob_pb2.DownloadBlobResponse:
 
 
 def test_a_download_is_verified_chunk_by_chunk_and_as_a_whole() -> None:
-    """A damaged chunk, a missing end, other bytes and another blob are all found."""
+    """A damaged chunk, a missing end, other bytes and a different blob are all found."""
     asked = blob_pb2.DownloadBlobRequest()
     download = Download(asked)
     assert [download.feed(part) for part in (header(b"abcd"), chunk(b"ab"))] == [b"", b"ab"]
     assert (download.complete, download.request().offset_bytes) == (False, 2)
-    with pytest.raises(IntegrityError, match="2 bytes came instead of 4"):
+    with pytest.raises(IntegrityError, match="returned 2 bytes instead of 4"):
         download.finish()
     with pytest.raises(IntegrityError, match="CRC-32C"):
         download.feed(chunk(b"cd", crc32c=1))
-    with pytest.raises(IntegrityError, match="another blob"):
+    with pytest.raises(IntegrityError, match="a different blob"):
         download.feed(header(b"abcd", blob_id="B2-0"))
     download.feed(chunk(b"xy"))
     assert download.complete
