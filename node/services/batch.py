@@ -15,8 +15,7 @@ from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import REPLY_MAX_BYTES, Call, Handler, Service, to_error
 from mailraft.node.services.writing import delivery
 from mailraft.v1 import batch_pb2 as pb
-from mailraft.v1 import error_pb2
-from mailraft.wire import errors, limits, tracing
+from mailraft.wire import batch_limit, errors, limits, tracing
 from mailraft.wire.server import observed
 from mailraft.wire.server.ready import Ready, tag
 from mailraft.wire.varints import varint
@@ -24,9 +23,6 @@ from mailraft.wire.varints import varint
 # The protobuf tags of ExecuteResponse.results and of each field of a BatchResult.
 _RESULT = tag(pb.ExecuteResponse.DESCRIPTOR.fields_by_name["results"])
 _RESULTS = {field.name: tag(field) for field in pb.BatchResult.DESCRIPTOR.fields}
-# The result that replaces a read response which does not fit in the batch response.
-_FULL = pb.BatchResult(error=errors.ReplyFullError().to_status()).SerializeToString()
-_FIELD_BYTES = 8  # An upper bound on the framing overhead of one result.
 
 
 class _Method(NamedTuple):
@@ -162,29 +158,15 @@ class _Room:
 
 
 def _shorten(items: Sequence[_Item]) -> None:
-    """Replace results with errors, last item first, until the response fits its size limit.
+    """Replace results with errors until the batch response fits its size limit."""
 
-    Reads are replaced first, with REPLY_FULL. Writes have already been executed, so they are
-    replaced with COMMIT_UNKNOWN, which makes the client retry with the same request_id.
-    """
-    over = sum(len(item.result) + _FIELD_BYTES for item in items) - limits.RPC_MAX_BYTES
-    for reads in (True, False):
-        for item in reversed(items):
-            if over <= 0:
-                return
-            if item.reads is not reads:
-                continue
-            instead = _FULL if reads else _done(item.request)
-            if len(item.result) > len(instead):
-                over -= len(item.result) - len(instead)
-                item.result = instead
+    def get_mutation_id(index: int) -> bytes | None:
+        item = items[index]
+        return None if item.reads else getattr(item.request, "request_id", b"")
 
-
-def _done(request: Any) -> bytes:
-    """Return the COMMIT_UNKNOWN result for a write whose response does not fit in the batch."""
-    detail = error_pb2.CommitUnknown(request_id=getattr(request, "request_id", b""))
-    error = errors.CommitUnknownError(limits.NO_ROOM, detail=detail)
-    return pb.BatchResult(error=error.to_status()).SerializeToString()
+    sizes_bytes = [len(item.result) for item in items]
+    for index, error in batch_limit.choose_replacements(sizes_bytes, get_mutation_id).items():
+        items[index].result = error.SerializeToString()
 
 
 def _field(begin: bytes, message: bytes) -> bytes:
