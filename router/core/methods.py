@@ -16,63 +16,63 @@ from mailraft.wire import method_policies
 
 
 class Route(enum.Enum):
-    """Who answers a call."""
+    """The rule that determines which server handles the calls of an API method."""
 
-    READ = "a replica of the account's shard, as its ReadOptions say"
+    READ = "a replica of the account's shard, chosen by the request's ReadOptions"
     WRITE = "the leader of the account's shard"
     DELIVER = "the leader of each recipient's shard"
-    BATCH = "each item by itself"
-    SHARD = "any replica of the shard in field 1"
-    EVERY_SHARD = "each shard in turn"
+    BATCH = "each item of the batch is routed separately"
+    SHARD = "any replica of the shard that the request names"
+    EVERY_SHARD = "every shard, one after another"
     UPLOAD = "the leader of the shard of the account in the stream's header"
     WATCH = "a replica of each account that the stream subscribes to"
-    MAP = "whoever holds the cluster map"
-    ANY = "any node; it knows better, or who does"
+    MAP = "any server that has the cluster map"
+    ANY = "any node, which handles the call or redirects it"
 
 
 class Duration(enum.Enum):
-    """How long one try may take."""
+    """The expected running time of an API method, which determines the timeout of an attempt."""
 
-    # Answered at once by a node that lives: retry elsewhere after a short time, and coalesce reads.
+    # A healthy node responds immediately, so reads are batched and soon retried at another replica.
     SHORT = "quick"
-    # May take its time at a healthy node: one try gets all the time that is left.
+    # Even a healthy node may take a long time, so an attempt gets a large share of the deadline.
     LONG = "patient"
 
 
-# Messages that a mutation names, for it to travel with others.
+# A mutation that names at most this many messages can be batched.
 SMALL_CHANGE_MAX = 16
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Method:
-    """One call of the API."""
+    """One method of the public API, with the properties that routing needs."""
 
-    service: str  # mailraft.v1.MessageService
-    name: str  # GetMessage
+    service: str  # An example is mailraft.v1.MessageService.
+    name: str  # An example is GetMessage.
     route: Route
     duration: Duration
     request: type[Message]
     response: type[Message]
     client_streaming: bool
     server_streaming: bool
-    mutation: bool  # has a request_id
-    batch_field: str  # its place in BatchItem and BatchResult; empty: none
-    coalesced: bool  # a quick read, which travels with others in BatchService.Execute
+    mutation: bool  # The method changes data, and its request has a request_id.
+    batch_field: str  # This is its field in BatchItem and BatchResult, or "" if it has none.
+    coalesced: bool  # The method is a short read that is batched through BatchService.Execute.
 
     @property
     def path(self) -> str:
-        """As HTTP/2 spells it."""
+        """The HTTP/2 path of the method, in the form /package.Service/Method."""
         return f"/{self.service}/{self.name}"
 
     @property
     def kind(self) -> str:
-        """As gRPC's channels call it: unary_unary, unary_stream, stream_unary or stream_stream."""
+        """The gRPC call type: unary_unary, unary_stream, stream_unary or stream_stream."""
         sides = self.client_streaming, self.server_streaming
         return "_".join("stream" if streams else "unary" for streams in sides)
 
     @property
     def may_change_together(self) -> bool:
-        """A mutation of which small ones travel with others (see `small_change`)."""
+        """Whether the method is a short mutation whose small requests can be batched."""
         return self.mutation and self.duration is Duration.SHORT and bool(self.batch_field)
 
 
@@ -112,18 +112,19 @@ _BY_BATCH_FIELD = {method.batch_field: method for method in METHODS.values() if 
 
 
 def method_of(request: Message) -> Method:
-    """The call that a request belongs to: each call of the API has its own request type."""
+    """Return the API method of a request. Each method has its own request type."""
     return _BY_REQUEST[type(request)]
 
 
 def batched_method(field: str) -> Method:
-    """The call in a BatchItem."""
+    """Return the API method that corresponds to a field name of BatchItem."""
     return _BY_BATCH_FIELD[field]
 
 
 def small_change(method: Method, request: Message) -> bool:
-    """Whether it changes so few messages that it travels with others through BatchService: what it
-    takes and answers is bounded, and it holds up nobody beside it.
+    """Return True if a mutation names so few message ids that it can be batched with other calls.
+
+    The work and the response size of such a mutation are bounded, so it does not delay its batch.
     """
     if not method.may_change_together:
         return False
@@ -136,12 +137,14 @@ def small_change(method: Method, request: Message) -> bool:
 
 
 def account_of(request: Message) -> str:
-    """Field 1 of a request about one account; empty for others."""
+    """Return the account_id of a request, or "" if the request is not about one account."""
     return cast("str", getattr(request, "account_id", ""))
 
 
 def repeatable(method: Method, request: Message) -> bool:
-    """Whether sending it again does nothing twice: it reads, or every part has a request_id."""
+    """Return True if a request is safe to send twice: it is a read, or every part has a
+    request_id.
+    """
     if not method.mutation:
         return True
     if isinstance(request, delivery_pb2.DeliverMessagesRequest):
@@ -149,7 +152,7 @@ def repeatable(method: Method, request: Message) -> bool:
     return bool(getattr(request, "request_id", b""))
 
 
-# Levels that wait for replicas until the deadline: a try that is cut short would lower them.
+# These levels wait for replicas until the deadline, so a shorter attempt would weaken them.
 _WAITING_ACKS = frozenset(
     {common_pb2.ACK_LEVEL_REPLICAS, common_pb2.ACK_LEVEL_EACH_ZONE, common_pb2.ACK_LEVEL_ALL}
 )
