@@ -1,4 +1,4 @@
-"""One storage node, put together in stages: store, consensus, peers, replicas, repair, services."""
+"""Assembles a storage node in stages: store, consensus, peers, replicas, repair and services."""
 
 from __future__ import annotations
 
@@ -85,19 +85,22 @@ from mailraft.wire.server.slow_log import SlowLog
 from mailraft.wire.slots import slot_of
 
 MAP_WAIT_S = 15.0
-# Between two looks whether a replica that the map places elsewhere may be removed.
+# The interval between checks of whether a replica that was moved elsewhere can be removed.
 REMOVAL_LOOK_S = 1.0
-# A node whose flush takes longer is not ready: it should get no calls.
+# A node whose flush takes longer than this reports that it is not ready, so that it receives no
+# calls.
 FLUSH_HUNG_S = 2.0
-# Calls that are open at once; past it callers get OVERLOADED. A call may carry a batch of 256.
+# The limits on concurrent calls and streams. Further callers receive OVERLOADED. One call may carry
+# a batch of 256 requests.
 CALLS_MAX = 4_096
 STREAMS_MAX = 4_096
-# A node that stops waits so long for others to take over what it leads. It takes milliseconds.
+# A stopping node waits at most this long for other nodes to take over its leadership, which
+# normally takes milliseconds.
 HAND_OVER_S = 1.0
 
 
 class NodeMaps(ClusterView, services.Maps, Protocol):
-    """The cluster map, as the node and its services use it."""
+    """The interface to the cluster map that a node and its services use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,19 +112,21 @@ class NodeOptions:
     consensus: Settings = Settings()  # noqa: RUF009  # immutable
     reserve: Reserve = Reserve()  # noqa: RUF009  # immutable
     registry: CollectorRegistry = field(default_factory=lambda: REGISTRY)
-    slow_call_ms: int = 0  # calls that take longer are logged; 0: none
-    audit_file: Path | None = None  # None: among the log lines
-    # Of the hash that stands for an account, as in the log lines of this process.
+    slow_call_ms: int = 0  # Slower calls are logged; 0 disables this.
+    audit_file: Path | None = None  # None writes audit records to the normal log.
+    # The key that pseudonymizes account ids, the same one that the log of this process uses.
     account_key: bytes = field(default_factory=lambda: secrets.token_bytes(32))
-    scrub_bytes_per_s: int = BYTES_PER_S  # 0: no scrub runs by itself
-    connections_max: int = CONNECTIONS_MAX  # the next is closed
+    scrub_bytes_per_s: int = BYTES_PER_S  # 0 disables automatic scrub passes.
+    connections_max: int = CONNECTIONS_MAX  # Further connections are closed.
     caller_limits: CallerLimits = CallerLimits()  # noqa: RUF009  # immutable
 
 
 class NodeServer:
-    """A storage node in this process, on the running event loop. Implements services.base.Shards.
+    """A storage node that runs in this process, on the current event loop.
 
-    It is made whole, from the store up, or not at all. What was begun ends in the reverse order.
+    It implements the node protocol that the handlers in services/base.py depend on. Construction
+    either succeeds completely or releases everything that it opened. Components are stopped in the
+    reverse order of their start.
     """
 
     def __init__(
@@ -132,20 +137,21 @@ class NodeServer:
         meta: StateMachine | None = None,
         failed: asyncio.Future[None] | None = None,
     ) -> None:
-        """Open the store and its replicas; nothing runs yet. `failed` is done with the reason once
-        the node cannot go on.
+        """Open the store and its replicas, without starting any task.
 
-        Raises errors of the engine: another cluster's folder, a second process, lost writes.
+        `failed` receives the error if the node later cannot continue. Raises an engine error if,
+        for example, the data directory belongs to another cluster, is locked by another process, or
+        has lost writes.
         """
         folder, loop = options.data_dir, asyncio.get_running_loop()
         self._options, self.cluster, self._event_loop = options, maps, loop
-        self._named = -1, ""  # this node, by the map of an epoch
+        self._named = -1, ""  # Caches this node's name for one map epoch.
         self._version = version("mailraft")
         self._hot_spots = HotSpots(lambda account: maps.shard_of_slot(slot_of(account)), now_s)
         self.failed = failed if failed is not None else loop.create_future()
         self._stopping, self._grace_s, self._ends = asyncio.Event(), 0.0, AsyncExitStack()
         with ExitStack() as opened:
-            # The store, and consensus in its loop.
+            # Open the store, and create the Raft host and its runtime.
             self._store = open_store(folder, maps, options.store)
             opened.callback(self._close_store)
             maps.remember_level(self._store.feature_level)
@@ -154,7 +160,7 @@ class NodeServer:
             metrics.native_core.set(not core.why_not)
             self._runtime = runtime = Runtime(self._store, host, options.consensus, metrics)
             opened.callback(runtime.close)
-            # What goes to peers and comes from them.
+            # Create the components that communicate with peers.
             self._lag, self._space = LoopLag(), DiskSpace(options.reserve, lambda: host.full_peers)
             self._space.look(self._store.disk_usage())
             self._clocks = PeerClocks(self.wall_ms, self.now_s, lambda: len(maps.peers()))
@@ -169,17 +175,18 @@ class NodeServer:
             )
             self._channels = Channels(options.credentials)
             self._positions = PositionExchange(maps, runtime, self._channels)
-            # The replicas.
+            # Open the replicas.
             files = FileDamage(folder, maps, self._give_up)
             self._store.on_damage(files.found)
             rebuilds = quarantine.kept(folder) is not None
             self._hosting = hosting = Hosting(maps, runtime, meta, rebuilds=rebuilds)
             try:
                 hosting.start()
-            except CorruptionError as error:  # not of one replica, but of the list of them
+            # The list of replicas is corrupt, not just one replica.
+            except CorruptionError as error:
                 files.found(FileDamagedError(str(error)))
                 raise
-            # What finds damage, and repairs it.
+            # Create the components that detect and repair damage.
             self.digest_exchange = DigestExchange(maps, runtime, hosting, self._channels, metrics)
             self._copies = Copies(folder)
             self._repairs = Repairs(
@@ -201,12 +208,12 @@ class NodeServer:
             written_again={options.data_dir / MAP_FILE: self.cluster.adopted},
         )
 
-    # ---- life ------------------------------------------------------------------------------------
+    # ---- lifecycle -------------------------------------------------------------------------------
 
     async def start(self, extra: Sequence[Service] = ()) -> str:
-        """Serve, these services too; answers the address it listens at.
+        """Start serving, including the `extra` services, and return the listening address.
 
-        Raises OSError when the port is taken; then nothing is left open.
+        Raises OSError if the port is in use, in which case everything is closed again.
         """
         try:
             return await self._start(extra)
@@ -255,32 +262,36 @@ class NodeServer:
         return f"{options.listen_address.rpartition(':')[0]}:{port}"
 
     async def stop(self, grace_s: float) -> None:
-        """Hand over what is led here, finish calls under way (at most grace_s), flush, close."""
+        """Transfer leadership away, finish running calls within `grace_s`, then flush and close."""
         self._grace_s = grace_s
         await self._ends.aclose()
 
     def checks(self) -> Mapping[str, str]:
-        """What must hold so that it can answer, and why it does not; empty: it does."""
+        """Return the readiness checks by name, each with its reason for failing or "" if it
+        passes.
+        """
         there = list(self._runtime.replicas.values())
         stopped = [str(each.group) for each in there if each.stopped]
         lost = [str(each.group) for each in there if not each.leadership.leader]
         behind = [str(each.group) for each in there if not (each.stopped or each.has_caught_up())]
         hung_s = self._runtime.flush_waits_s
         return {
-            "serving": "shuts down" if self._stopping.is_set() else "",
-            "clock": "off that of its peers" if self._clocks.off else "",
-            "disk": f"a flush takes {hung_s:.1f} s" if hung_s > FLUSH_HUNG_S else "",
-            "replicas": f"stopped: of shard {', '.join(stopped)}" if stopped else "",
-            "leaders": f"none known of shard {', '.join(lost)}" if lost else "",
-            "data": f"not all here yet of shard {', '.join(behind)}" if behind else "",
+            "serving": "shutting down" if self._stopping.is_set() else "",
+            "clock": "skewed against the clocks of its peers" if self._clocks.off else "",
+            "disk": f"a flush has been running for {hung_s:.1f} s" if hung_s > FLUSH_HUNG_S else "",
+            "replicas": f"the replica has stopped for shard {', '.join(stopped)}"
+            if stopped
+            else "",
+            "leaders": f"no leader is known for shard {', '.join(lost)}" if lost else "",
+            "data": f"still catching up on shard {', '.join(behind)}" if behind else "",
         }
 
     def _begin(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Have it run until the node stops."""
+        """Start a background task that is cancelled when the node stops."""
         self._ends.push_async_callback(_cancel, self._task(work, name))
 
     def _task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """A task without which the node is not whole: its error is the node's."""
+        """Create a task that the node depends on, so that an error in it fails the node."""
         task = asyncio.create_task(work, name=name)
         task.add_done_callback(self._on_end)
         return task
@@ -293,7 +304,10 @@ class NodeServer:
             self.failed.set_exception(error)
 
     def _give_up(self, error: FileDamagedError) -> None:
-        """The store cannot be trusted: nothing of it is served any more. From any thread."""
+        """Stop serving and fail the node because its store is damaged.
+
+        Safe to call from any thread.
+        """
 
         def end() -> None:
             for replica in self._runtime.replicas.values():
@@ -311,21 +325,22 @@ class NodeServer:
         if turning:
             await self._runtime.retire(deadline_s=now_s() + HAND_OVER_S)
         self._stopping.set()
-        await probed.enter_graceful_shutdown()  # NOT_SERVING from here on, for all services
+        await probed.enter_graceful_shutdown()  # All services report NOT_SERVING from here on.
         stopping = asyncio.ensure_future(server.stop(self._grace_s))
         if turning:
-            # What was proposed here is committed by the new leaders, which report it through
-            # their streams: those end last.
+            # The new leaders commit the entries proposed here and report that on their streams, so
+            # the peer streams are closed last.
             await self._runtime.settled(deadline_s=now_s() + self._grace_s)
         peers.close()
         await stopping
 
     def _close_store(self) -> None:
-        # RocksDB closes no log that it could not write: that was reported, and is the reason.
+        # RocksDB cannot close a log that it failed to write. That failure was already reported as
+        # the reason for stopping.
         with suppress(*(DiskError,) if self.failed.done() else ()):
             self._store.close()
 
-    # ---- what it serves and does -----------------------------------------------------------------
+    # ---- services and background tasks -----------------------------------------------------------
 
     def _new_server(self) -> grpc.aio.Server:
         options = self._options
@@ -344,7 +359,7 @@ class NodeServer:
         )
 
     def _add_node_services(self, server: grpc.aio.Server) -> PeerService:
-        """Those that peers, operators and the controller call."""
+        """Register the internal services that peers, operators and the controller call."""
         view, runtime, options = self.cluster, self._runtime, self._options
         peers = PeerService(
             view,
@@ -381,10 +396,11 @@ class NodeServer:
         return peers
 
     async def _follow_map(self) -> None:
-        """Open and remove replicas, and streams to peers, as the map changes."""
+        """Update the local replicas and the peer streams whenever the cluster map changes."""
         hosting = self._hosting
         removal = Removal(self.cluster, self._runtime, self.digest_exchange, self._copies)
-        adopted = 0  # at least once: the map may have changed since the start
+        # Starting at 0 forces one pass, because the map may have changed since startup.
+        adopted = 0
         while True:
             await self.cluster.wait_newer(
                 adopted, REMOVAL_LOOK_S if hosting.staying else MAP_WAIT_S
@@ -395,10 +411,13 @@ class NodeServer:
                 await self._runtime.between_turns(lambda: hosting.adopt(removal.may_remove))
 
     def _to_keep(self) -> Iterable[Replica]:
-        """Upkeep waits for a time that a majority agreed on: much of it cannot be undone."""
+        """Return the replicas to maintain, or none until a majority agrees with the local clock.
+
+        Much of the maintenance is irreversible, so it must not run with a wrong time.
+        """
         return () if self._clocks.off or not self._clocks.agreed_ms() else self.replicas()
 
-    # ---- what services ask (services.base.Node) --------------------------------------------------
+    # ---- the interface for the handlers (services/base.py) ---------------------------------------
 
     @property
     def node_name(self) -> str:
@@ -421,16 +440,19 @@ class NodeServer:
         return replica
 
     def replicas(self) -> Iterable[Replica]:
-        """Of mail shards."""
+        """Return this node's replicas of mail shards, which excludes the meta group."""
         return [each for group, each in self._runtime.replicas.items() if group != META_GROUP]
 
     @property
     def meta(self) -> Replica | None:
-        """The replica of the meta group here, if there is one."""
+        """This node's replica of the meta group, or None if it has none."""
         return self._runtime.replicas.get(META_GROUP)
 
     def body(self, group: GroupId, index: int, ordinal: int) -> bytes | None:
-        """None also if it is damaged: its replica is repaired then."""
+        """Return a verified message body in its stored encoding, or None if missing or damaged.
+
+        A damaged body also schedules the repair of its replica.
+        """
         packed = self._store.body(group, index, ordinal)
         try:
             if packed is not None:

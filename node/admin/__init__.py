@@ -1,1 +1,1 @@
-"""What operators, the controller and Prometheus ask of a node."""
+"""The services that a node offers to operators, the controller and Prometheus."""

@@ -1,7 +1,8 @@
-"""BackupService: reads shards and logs for a backup, and restores accounts (docs/decisions/0012).
+"""BackupService, which reads shards and logs for a backup and recreates restored accounts.
 
-A shard is read as a snapshot is sent: from iterators that are made in one turn of the loop, a pack
-at a time, throttled. The log is read from what is applied, so everything sent is committed.
+A shard is read in the same way as a snapshot: from iterators that are created within one event loop
+iteration, one pack at a time, and throttled. The log is read only up to the applied index, so every
+entry that is sent is committed. See docs/decisions/0012.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ from mailraft.v1 import common_pb2
 from mailraft.wire import errors
 from mailraft.wire.slots import slot_of
 
-# One step of reading the log: what holds the loop for about as long as a pack of a snapshot.
+# One read step of the log blocks the event loop for about as long as one snapshot pack.
 STEP_BYTES = 256 * 1024
-# Messages in one response.
+# The number of messages per ReadContents response.
 CONTENTS = 200
 READ_S, PROPOSE_S = 10.0, 10.0
 _LINEARIZABLE = common_pb2.CONSISTENCY_LINEARIZABLE
@@ -41,7 +42,7 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class Node(Protocol):
-    """What it needs of the node that it is part of."""
+    """The methods of the storage node that BackupService uses."""
 
     def replica_for_account(self, account_id: str) -> Replica: ...
 
@@ -59,7 +60,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         runtime: Runtime,
         late_ms: Callable[[], float],
     ) -> None:
-        """late_ms: how late the event loop runs."""
+        """Create the service. `lag_ms` returns the current event loop lag, for throttling."""
         self._node, self._late_ms = node, late_ms
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._busy = False
@@ -68,7 +69,9 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         self, request: pb.ReadShardRequest, context: Context
     ) -> AsyncIterator[pb.ReadShardResponse]:
         if self._busy:
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "another backup runs here")
+            await context.abort(
+                grpc.StatusCode.RESOURCE_EXHAUSTED, "another backup is running on this node"
+            )
         self._busy = True
         try:
             time_ms = await self._catch_up(request.group)
@@ -126,12 +129,10 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             await errors.abort(context, error)
         return pb.CreateRestoredResponse()
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- internals -------------------------------------------------------------------------------
 
     async def _catch_up(self, group: GroupId) -> int:
-        """Have everything applied here that was acknowledged before the wall clock's time, which is
-        answered.
-        """
+        """Return the current wall clock time, after applying every write acknowledged before it."""
         time_ms = time.time_ns() // 1_000_000
         await self._replica(group).read(_LINEARIZABLE, deadline_s=now_s() + READ_S)
         return time_ms
@@ -139,11 +140,13 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
     def _replica(self, group: GroupId) -> Replica:
         replica = self._replicas.get(group)
         if replica is None:
-            raise errors.ShardNotFoundError(f"no replica of shard {group} is here")
+            raise errors.ShardNotFoundError(f"this node has no replica of shard {group}")
         return replica
 
     def _version(self, group: GroupId) -> int:
-        """Of the members that a replica here knows: it counts how often they were forced."""
+        """Return a local replica's configuration version, which also counts how often it was
+        forced.
+        """
         known = self._host.configuration(group)
         return known.version if known is not None else 0
 
@@ -154,7 +157,8 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         log, throttle = self._store.log(group), Throttle(self._late_ms, request.bytes_per_s)
         while at < last:
             entries = log.entries(at + 1, last, STEP_BYTES)
-            if not entries or entries[0].index != at + 1:  # compacted, maybe since it began
+            # The entries were compacted, possibly during this call.
+            if not entries or entries[0].index != at + 1:
                 yield pb.ReadLogResponse(
                     complete=True, gap=True, time_ms=time_ms, configuration_version=version
                 )
@@ -206,7 +210,7 @@ async def _packs(
 
 
 def _contents(view: View, account_id: str) -> Iterator[list[pb.MessageContent]]:
-    """So many messages of an account at a time. Raises AccountNotFoundError."""
+    """Yield the messages of an account in batches. Raises AccountNotFoundError."""
     prefix = keys.account_prefix(slot_of(account_id), account_id.encode())
     if view.get(keys.account_record(prefix)) is None:
         raise errors.AccountNotFoundError(f"there is no account {account_id!r}")

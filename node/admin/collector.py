@@ -22,7 +22,7 @@ from mailraft.node.runtime.loop import Runtime
 
 
 class _Property(NamedTuple):
-    """A property of RocksDB. One of the whole database is the same for every family."""
+    """A RocksDB property exported as a gauge. A database-wide one is equal for all families."""
 
     property: str
     name: str
@@ -34,42 +34,56 @@ _PROPERTIES = (
     _Property(
         "rocksdb.is-write-stopped",
         "write_stopped",
-        "1 while RocksDB takes no write (too much waits for compaction): the node stands still.",
+        "1 while RocksDB has stopped all writes because compaction is behind; the node is stalled.",
         by_family=False,
     ),
     _Property(
         "rocksdb.actual-delayed-write-rate",
         "write_limit_bytes_per_second",
-        "What RocksDB slows writes down to; 0 while it does not.",
+        "The rate to which RocksDB currently limits writes, or 0 if it does not.",
         by_family=False,
     ),
     _Property(
         "rocksdb.num-running-compactions",
         "compactions_running",
-        "Compactions that run now.",
+        "Compactions currently running.",
         by_family=False,
     ),
     _Property(
         "rocksdb.estimate-pending-compaction-bytes",
         "compaction_pending_bytes",
-        "About what compaction still has to rewrite.",
+        "Estimated bytes that compaction still has to rewrite.",
     ),
     _Property(
-        "rocksdb.num-files-at-level0", "level0_files", "Tables that no compaction has taken."
+        "rocksdb.num-files-at-level0",
+        "level0_files",
+        "SST files at level 0, which have not been compacted yet.",
     ),
-    _Property("rocksdb.total-sst-files-size", "table_bytes", "Tables on disk."),
-    _Property("rocksdb.total-blob-file-size", "blob_bytes", "Blob files: where bodies lie."),
+    _Property(
+        "rocksdb.total-sst-files-size", "table_bytes", "Total size of the SST files on disk."
+    ),
+    _Property(
+        "rocksdb.total-blob-file-size",
+        "blob_bytes",
+        "Total size of the blob files, which store message bodies.",
+    ),
     _Property(
         "rocksdb.live-blob-file-garbage-size",
         "blob_garbage_bytes",
-        "In blob files, of bodies that nothing refers to any more.",
+        "Bytes in blob files that belong to deleted message bodies.",
     ),
-    _Property("rocksdb.cur-size-all-mem-tables", "memtable_bytes", "Written lately, in memory."),
+    _Property(
+        "rocksdb.cur-size-all-mem-tables",
+        "memtable_bytes",
+        "Size of the memtables, which hold recent writes.",
+    ),
 )
 
 
 class NodeCollector(Collector):
-    """What is read when Prometheus asks."""
+    """Collects the shard, snapshot, disk and repair metrics of a node when Prometheus scrapes
+    it.
+    """
 
     def __init__(
         self,
@@ -90,18 +104,33 @@ class NodeCollector(Collector):
         yield from self._of_repairs()
 
     def _of_shards(self) -> Iterator[Metric]:
-        leading = _of_shard("leader", "1 where this node leads the shard, else 0.")
-        term = _of_shard("term", "Raft term of the shard, as its replica here knows it.")
-        lag = _of_shard("lag_entries", "Entries that are committed and not applied here yet.")
-        last = _of_shard("last_index", "Index of the last entry in the log here.")
-        waiting = _of_shard("commands_waiting", "Commands that wait for their entry here.")
-        age = _of_shard("heard_age_seconds", "Seconds since the leader was heard; 0 on the leader.")
-        still = _of_shard("entries_open", "Entries proposed here that are not applied yet.")
-        size = _of_shard("log_bytes", "About what the log here takes, without bodies.")
-        stopped = _of_shard("stopped", "1 where the replica here has stopped itself. Not 0: act.")
+        leading = _of_shard("leader", "1 if this node is the leader of the shard, otherwise 0.")
+        term = _of_shard("term", "Raft term of the shard, as known to its replica on this node.")
+        lag = _of_shard(
+            "lag_entries", "Log entries that are committed but not yet applied on this node."
+        )
+        last = _of_shard("last_index", "Index of the last log entry on this node.")
+        waiting = _of_shard(
+            "commands_waiting", "Commands queued on this node that are not yet part of a log entry."
+        )
+        age = _of_shard(
+            "heard_age_seconds", "Seconds since the last contact with the leader; 0 on the leader."
+        )
+        still = _of_shard(
+            "entries_open", "Log entries proposed on this node that are not yet applied."
+        )
+        size = _of_shard(
+            "log_bytes", "Approximate size of the log on this node, without message bodies."
+        )
+        stopped = _of_shard(
+            "stopped",
+            "1 if the replica on this node has stopped after an error. Investigate any value "
+            "above 0.",
+        )
         behind = GaugeMetricFamily(
             "mailraft_shard_follower_lag_entries",
-            "On the leader: entries that are not on the disk of the replica on this node yet.",
+            "Reported by the leader: log entries that are not yet durable on the follower "
+            "named by the node label.",
             labels=["shard", "node"],
         )
         host = self._runtime.host
@@ -126,16 +155,18 @@ class NodeCollector(Collector):
 
     def _of_snapshots(self) -> Iterator[Metric]:
         sent = self._snapshots
-        yield CounterMetricFamily("mailraft_snapshots_sent", "Snapshots sent whole.", sent.sent)
         yield CounterMetricFamily(
-            "mailraft_snapshots_failed", "Snapshots that broke off.", sent.failed
+            "mailraft_snapshots_sent", "Snapshots that were sent completely.", sent.sent
+        )
+        yield CounterMetricFamily(
+            "mailraft_snapshots_failed", "Snapshot transfers that failed.", sent.failed
         )
         yield CounterMetricFamily(
             "mailraft_snapshot_sent_bytes", "Bytes of snapshots sent.", sent.sent_bytes
         )
         yield GaugeMetricFamily(
             "mailraft_snapshot_held_loop_seconds",
-            "Longest time a snapshot held the loop.",
+            "Longest time for which reading a snapshot blocked the event loop.",
             sent.held_loop_ms_max / 1000,
         )
 
@@ -155,21 +186,24 @@ class NodeCollector(Collector):
         usage = store.disk_usage()
         yield GaugeMetricFamily(
             "mailraft_disk_free_bytes",
-            "What this process may still take of its file system.",
+            "Free space on the data directory's file system that is available to this process.",
             usage.free_bytes,
         )
         yield GaugeMetricFamily(
-            "mailraft_disk_total_bytes", "Size of the file system.", usage.total_bytes
+            "mailraft_disk_total_bytes",
+            "Size of the data directory's file system.",
+            usage.total_bytes,
         )
         yield GaugeMetricFamily(
             "mailraft_disk_full",
-            "1 while what is free is below the reserve: this node takes no new mail as a leader.",
+            "1 while free space is below the reserve; the node then accepts no new mail as "
+            "a leader.",
             int(self._space.full),
         )
         yield GaugeMetricFamily(
             "mailraft_loop_lag_seconds",
-            "How late the event loop ran at worst in the last five seconds: every call waits so "
-            "long on top.",
+            "Worst event loop lag in the last five seconds. The lag adds to the latency of "
+            "every call.",
             self._lag.worst_ms / 1000,
         )
 
@@ -177,36 +211,36 @@ class NodeCollector(Collector):
         state, repairs = self._scrub.state, self._repairs
         yield GaugeMetricFamily(
             "mailraft_scrub_completed_timestamp_seconds",
-            "When a scrub last had read all that is stored here; 0: never yet.",
+            "Time at which the last complete scrub pass ended, or 0 if there was none.",
             state.completed_ms / 1000,
         )
         yield GaugeMetricFamily(
-            "mailraft_scrub_pass_bytes", "Read by the pass under way.", state.read_bytes
+            "mailraft_scrub_pass_bytes", "Bytes read by the current scrub pass.", state.read_bytes
         )
         yield GaugeMetricFamily(
-            "mailraft_scrub_running", "1 while a pass is under way.", int(self._scrub.running)
+            "mailraft_scrub_running", "1 while a scrub pass is running.", int(self._scrub.running)
         )
         yield CounterMetricFamily(
-            "mailraft_scrub_errors", "Damage that scrubs have found here.", state.errors
+            "mailraft_scrub_errors", "Errors that scrubs have found on this node.", state.errors
         )
         yield GaugeMetricFamily(
             "mailraft_repair_waiting",
-            "Replicas that are set aside, and not begun to be fetched again.",
+            "Quarantined replicas whose rebuild has not started yet.",
             len(repairs.waiting()),
         )
         yield GaugeMetricFamily(
             "mailraft_repair_running",
-            "Replicas that are being fetched again from their peers: they do not vote.",
+            "Replicas that are being rebuilt from their peers and do not vote yet.",
             len(repairs.fetching()),
         )
         yield GaugeMetricFamily(
             "mailraft_repair_kept",
-            "1 while damaged data are kept aside, until their repair is complete.",
+            "1 while damaged data is kept in quarantine until its repair is complete.",
             int(bool(repairs.kept)),
         )
         yield CounterMetricFamily(
             "mailraft_repairs_completed",
-            "Repairs that were completed.",
+            "Completed repairs.",
             repairs.figures.completed,
         )
 

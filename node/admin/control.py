@@ -1,6 +1,7 @@
-"""ControlService: the controller gets a report, changes members of a group, moves leadership.
+"""ControlService, with which the controller gets reports, changes members and moves leaders.
 
-Only nodes of this cluster may call it, each by its certificate (node/peers/identity.py).
+Only nodes of this cluster may call it, as verified by their certificates (see
+node/peers/identity.py).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.wire import errors, feature_levels
 
 DEADLINE_MAX_S = 30.0
-SIZE_AGE_S = 10.0  # walking the folder is not for every report
+SIZE_AGE_S = 10.0  # Listing the data directory is too slow to do for every report.
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -106,17 +107,19 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             if not await self._runtime.transfer(
                 request.group, request.replica_id, deadline_s=deadline_s
             ):
-                raise errors.ReplicaLaggingError(f"shard {request.group}: nobody took over in time")
+                raise errors.ReplicaLaggingError(
+                    f"shard {request.group}: no other replica took over leadership in time"
+                )
         except errors.MailraftError as error:
             await errors.abort(context, error)
         return control_pb2.HandOverResponse()
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- internals -------------------------------------------------------------------------------
 
     def _leading(self, group: GroupId) -> Replica:
         replica = self._replicas.get(group)
         if replica is None:
-            raise errors.ShardNotFoundError(f"no replica of shard {group} is here")
+            raise errors.ShardNotFoundError(f"this node has no replica of shard {group}")
         if not replica.leadership.leading:
             raise replica.not_leader()
         return replica

@@ -1,7 +1,7 @@
-"""Counts which accounts, shards and methods carry the load, in bounded memory.
+"""Counts which accounts, shards and methods receive the most calls, in bounded memory.
 
-A counter holds the keys that were met most often lately. When it is full it forgets the rarer half,
-so that a key that is counted has at least its count, and what is missing is rare.
+Each counter holds the most frequent recent keys. When it is full, it drops the less frequent half.
+A reported count is therefore a lower bound, and a key that is missing is rare.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from mailraft.wire import limits
 from mailraft.wire.server.observed import ServedCall
 
 INTERVAL_S = 10.0
-KEYS_MAX = 1_024  # of each kind
-# Of items, of deliveries and of recipients so many are looked at; each stands for as many as were
-# passed over.
+KEYS_MAX = 1_024  # The limit per counter.
+# At most this many items, deliveries or recipients of a call are sampled. Each sample is weighted
+# by the number that it represents.
 PARTS_MAX = 16
 
-Part = tuple[str, str, int]  # account, method, for how many it stands
+Part = tuple[str, str, int]  # The account, the method and the weight.
 
 
 @dataclass(slots=True)
 class Top:
-    """What was met most often."""
+    """A bounded counter that keeps the most frequent keys."""
 
     counts: Counter[str] = field(default_factory=Counter)
 
@@ -38,7 +38,7 @@ class Top:
 
 @dataclass(slots=True)
 class Window:
-    """One interval. `length_s` is known once it is over."""
+    """The call counts of one measurement interval. `length_s` is set when the interval ends."""
 
     began_s: float
     length_s: float = 0.0
@@ -49,7 +49,10 @@ class Window:
 
 
 class HotSpots:
-    """A watcher of wire.server.Interceptor. shard_of: of an account's mail; now_s: never jumps."""
+    """An observer of wire.server.Interceptor that counts calls by account, shard and method.
+
+    `get_shard` maps an account to its shard, and `now_s` reads a monotonic clock.
+    """
 
     def __init__(self, shard_of: Callable[[str], int], now_s: Callable[[], float]) -> None:
         self._shard_of, self._now_s = shard_of, now_s
@@ -62,12 +65,13 @@ class HotSpots:
         for account, method, count in parts(call.method, call.request):
             window.total += count
             window.methods.add(method, count)
-            if 0 < len(account) <= limits.ACCOUNT_ID_MAX_BYTES:  # a longer one was refused
+            # A longer account id was rejected as invalid.
+            if 0 < len(account) <= limits.ACCOUNT_ID_MAX_BYTES:
                 window.accounts.add(account, count)
                 window.shards.add(str(self._shard_of(account)), count)
 
     def latest(self) -> Window:
-        """The last whole interval; before there is one, what there is of the first."""
+        """Return the last complete interval, or the partial first one if none is complete yet."""
         self._turn_over()
         if self._last is not None:
             return self._last
@@ -81,14 +85,14 @@ class HotSpots:
         ended = self._current
         ended.length_s = INTERVAL_S
         self._current = Window(over_s)
-        if now_s >= over_s + INTERVAL_S:  # nothing came for a whole interval, or for many
+        if now_s >= over_s + INTERVAL_S:  # No call arrived for at least one whole interval.
             ended = Window(now_s - INTERVAL_S, INTERVAL_S)
             self._current = Window(now_s)
         self._last = ended
 
 
 def parts(method: str, request: Any) -> Iterator[Part]:
-    """The accounts and methods of a call. Of many a sample stands for all."""
+    """Yield the account, method and weight of each part of a call, sampling large batches."""
     if isinstance(request, batch_pb2.ExecuteRequest):
         for item, count in _sampled(request.items):
             name = item.WhichOneof("request") or ""

@@ -1,4 +1,4 @@
-"""InspectService: hot spots, and how fast this node's disk and its network to peers are."""
+"""InspectService, which reports hot spots and measures a node's disk and network latency."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from mailraft.wire.server.observed import pseudonym
 
 HOT_COUNT, HOT_COUNT_MAX = 10, 100
 ROUNDS, ROUNDS_MAX = 20, 50
-# Between two writes or calls, so that a test of a busy node is no load of its own.
+# The pause between two probes, so that measuring a busy node does not add load.
 PAUSE_S = 0.01
 PING_S_MAX = 2.0
 BLOCK = bytes(4096)
@@ -30,7 +30,10 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class InspectService(inspect_service_pb2_grpc.InspectServiceServicer):
-    """Implements InspectService of mailraft.internal.v1. account_key: as log lines have it."""
+    """Implements InspectService of mailraft.internal.v1.
+
+    `account_key` is the key that pseudonymizes account ids, the same one that the log uses.
+    """
 
     def __init__(
         self,
@@ -64,7 +67,9 @@ class InspectService(inspect_service_pb2_grpc.InspectServiceServicer):
         self, request: inspect_service_pb2.MeasureRequest, context: Context
     ) -> inspect_service_pb2.MeasureResponse:
         if self._measuring:
-            await errors.abort(context, errors.OverloadedError("another measurement runs here"))
+            await errors.abort(
+                context, errors.OverloadedError("another measurement is running on this node")
+            )
         self._measuring = True
         rounds = min(request.rounds or ROUNDS, ROUNDS_MAX)
         measured = inspect_service_pb2.MeasureResponse(node_id=self._view.node)
@@ -74,7 +79,9 @@ class InspectService(inspect_service_pb2_grpc.InspectServiceServicer):
                 if peer.node != self._view.node:
                     measured.peers.append(await self._peer(peer, rounds))
         except OSError as error:
-            await errors.abort(context, errors.DiskFullError(f"a synced write: {error.strerror}"))
+            await errors.abort(
+                context, errors.DiskFullError(f"the test write failed: {error.strerror}")
+            )
         finally:
             self._measuring = False
         return measured
@@ -104,7 +111,8 @@ class InspectService(inspect_service_pb2_grpc.InspectServiceServicer):
             stub = inspect_service_pb2_grpc.InspectServiceStub(channel)
             request = inspect_service_pb2.PingRequest()
             try:
-                await stub.Ping(request, timeout=PING_S_MAX)  # opens the connection
+                # The first call opens the connection and is not timed.
+                await stub.Ping(request, timeout=PING_S_MAX)
                 for _ in range(rounds):
                     began_ns = time.monotonic_ns()
                     await stub.Ping(request, timeout=PING_S_MAX)
@@ -116,7 +124,10 @@ class InspectService(inspect_service_pb2_grpc.InspectServiceServicer):
 
 
 def synced_writes_us(folder: Path, rounds: int) -> list[int]:
-    """What each of some small writes took until it was on disk. Blocks; leaves nothing behind."""
+    """Return the latency of `rounds` small synced writes, in microseconds.
+
+    The call blocks, and removes its temporary file afterwards.
+    """
     path, found = folder / PROBE_FILE, []
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:

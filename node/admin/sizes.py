@@ -1,5 +1,7 @@
-"""How many bytes of mail each shard has, counted a little at a time: all of a node's shards lie in
-the same files, and a look at every account at once would hold up callers.
+"""Incrementally computes how many bytes of mail each shard stores.
+
+File sizes cannot be used, because all shards of a node share the same files. Reading every account
+at once would delay RPCs.
 """
 
 from __future__ import annotations
@@ -11,26 +13,30 @@ from mailraft.node.common.interfaces import GroupId, View
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError
 
-# A step takes about 2 ms, and there are two a second: 100,000 accounts take a quarter of an hour.
+# A step must block the event loop only briefly. At two steps per second, 100,000 accounts take
+# about a quarter of an hour.
 ACCOUNTS_A_STEP = 50
 
 
 class ShardSizes:
-    """view: of a shard that has a replica here."""
+    """Estimates the size of each local shard by adding up its accounts, a few at a time.
+
+    `view` returns the view of a shard that has a local replica.
+    """
 
     def __init__(self, view: Callable[[GroupId], View]) -> None:
         self._view = view
         self._counted: dict[GroupId, int] = {}
-        self._group: GroupId = -1  # that is being counted
+        self._group: GroupId = -1  # The group that is currently being counted.
         self._start = b""
         self._bytes = 0
 
     def of(self, group: GroupId) -> int:
-        """As it was when it was counted last; 0: it was not yet."""
+        """Return a shard's size at its last complete count, or 0 if it has not been counted yet."""
         return self._counted.get(group, 0)
 
     def count(self, groups: Collection[GroupId]) -> None:
-        """A step further, round and round through the replicas that are here now."""
+        """Count a few more accounts, cycling through the given groups."""
         self._counted = {group: size for group, size in self._counted.items() if group in groups}
         left, ended = ACCOUNTS_A_STEP, 0
         while left and ended < len(groups):
@@ -38,7 +44,7 @@ class ShardSizes:
                 self._begin(groups)
             try:
                 found = self._count_one(self._view(self._group))
-            except CorruptionError:  # the replica is fetched again, or tells of it
+            except CorruptionError:  # The corruption is reported and repaired elsewhere.
                 found = False
             if found:
                 left -= 1
@@ -48,12 +54,15 @@ class ShardSizes:
                 self._begin(groups)
 
     def _begin(self, groups: Collection[GroupId]) -> None:
-        """With the next one."""
+        """Start counting the next group, wrapping around after the last one."""
         self._group = min((each for each in groups if each > self._group), default=min(groups))
         self._start, self._bytes = b"", 0
 
     def _count_one(self, view: View) -> bool:
-        """The next account; False: there is none. Its record is the first of its rows."""
+        """Add the next account's size, or return False if the shard has no more accounts.
+
+        An account's record is the first of its rows.
+        """
         key, value = next(view.scan(self._start, keys.SHARD_ROWS), (b"", b""))
         if not key:
             return False

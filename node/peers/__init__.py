@@ -1,1 +1,1 @@
-"""Node to node: streams, who may speak, clocks, and whether replicas agree."""
+"""Communication between nodes: streams, snapshots, authentication, clocks and digests."""

@@ -1,7 +1,8 @@
-"""Finds the replicas of a shard whose state differs, by digests of what they have applied. Pure.
+"""Finds the replicas of a shard whose state has diverged, by comparing their digests.
 
-A digest is chained: it covers every effect since the shard was born. So one index that replicas
-share is enough, and a replica that differs there was right or wrong at every one before it.
+The functions in this module are pure. A digest is chained, so it covers every effect since the
+shard was created. Comparing at one common index is therefore enough to cover all earlier indexes
+too.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Protocol
 
 from mailraft.node.common.interfaces import GroupId, ReplicaId
 
-Digests = Sequence[tuple[int, bytes]]  # applied index, digest
+Digests = Sequence[tuple[int, bytes]]  # (applied index, digest) pairs.
 
 
 class DigestSource(Protocol):
@@ -28,20 +29,24 @@ class DigestSource(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """On those replicas that were compared: `agreeing` and `differing`."""
+    """The result of comparing digests at one index: which replicas agree and which differ."""
 
     index: int
     agreeing: frozenset[ReplicaId]
     differing: frozenset[ReplicaId]
-    # A majority of the voters agree. Else it is not known who is right: those differ that are not
-    # as the leader is, or all where the leader is not compared.
+    # True if a majority of the voters agree. Otherwise the correct state is unknown, and the
+    # replicas that do not match the leader count as differing, or all of them if the leader was not
+    # compared.
     certain: bool
 
 
 def compare(
     digests: Mapping[ReplicaId, Digests], *, voters: Collection[ReplicaId], leader: ReplicaId = 0
 ) -> Verdict | None:
-    """At the highest index among those that most of them have; None where no two share one."""
+    """Compare the replicas' digests at the highest of the indexes that most of them share.
+
+    Returns None if no two replicas have a digest for the same index.
+    """
     at: dict[int, dict[ReplicaId, bytes]] = {}
     for replica in sorted(digests):
         for index, digest in digests[replica]:

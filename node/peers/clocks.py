@@ -1,11 +1,13 @@
-"""Compares the wall clocks of the nodes. A leader whose clock is off gives no command a time.
+"""Compares the nodes' wall clocks, so that a leader with a skewed clock timestamps nothing.
 
-Every command carries a time, and a shard's clock never runs backwards: one leader a year ahead
-would move it for good, and with it all that ends some day (retention, windows, request ids). So no
-jump of a clock counts unless a majority of all nodes makes it too. Heartbeats carry the sender's
-wall clock; between two of them a peer's is carried on by the clock that never jumps, so that a jump
-of ours is seen at the next stamp. So is the time that a majority agreed on last, for as long as no
-majority can be heard.
+Every command carries a timestamp, and a shard's clock never runs backwards. A single leader that is
+a year ahead would advance it permanently, and expire everything that has a deadline (retention,
+undelete windows, request ids). A clock jump therefore counts only if a majority of all nodes makes
+it.
+
+Heartbeats carry the sender's wall clock. Between two heartbeats, a peer's time is extrapolated with
+the local monotonic clock, so a local jump is detected at the next timestamp. While no majority is
+reachable, the last time that a majority agreed on is extrapolated in the same way.
 """
 
 from __future__ import annotations
@@ -19,13 +21,17 @@ from mailraft.wire import errors
 log = logging.getLogger(__name__)
 
 SKEW_MS_MAX = 5 * 60 * 1000
-# A peer that was not heard for so long has no say.
+# The clock of a peer that has been silent for this long is ignored.
 HEARD_S_MAX = 10.0
 CHECK_EVERY_S = 1.0
 
 
 class PeerClocks:
-    """wall_ms: the clock that stamps; now_s: one that never jumps; nodes: how many there are."""
+    """Tracks the skew of this node's wall clock against its peers, and timestamps commands.
+
+    `wall_ms` reads the wall clock, `now_s` reads a monotonic clock, and `nodes` returns the number
+    of nodes in the cluster.
+    """
 
     def __init__(
         self, wall_ms: Callable[[], int], now_s: Callable[[], float], nodes: Callable[[], int]
@@ -36,8 +42,10 @@ class PeerClocks:
         self._began_s = now_s()
 
     def heard(self, peer: int, wall_ms: int, agreed_ms: int = 0) -> None:
-        """A heartbeat came, with the peer's clock (0: of release 0.1.0, which does not send it) and
-        its agreed_ms, which a node takes over that has just started.
+        """Record the wall clock time in a peer's heartbeat.
+
+        Release 0.1.0 does not send its time, which arrives as 0. A node that has just started also
+        adopts the peer's `agreed_ms`.
         """
         now_s = self._now_s()
         if wall_ms:
@@ -46,14 +54,18 @@ class PeerClocks:
             self._agreed = agreed_ms, now_s
 
     def agreed_ms(self) -> int:
-        """What time it is by the clocks of a majority, when they agreed last; 0: not known."""
+        """Return the current time, extrapolated from the last majority agreement, or 0 if
+        unknown.
+        """
         if self._agreed is None:
             return 0
         agreed_ms, at_s = self._agreed
         return agreed_ms + int((self._now_s() - at_s) * 1000)
 
     def skew_ms(self) -> int:
-        """How far this clock is ahead of what is known of the time; below 0: behind."""
+        """Return how far the local wall clock is ahead of the cluster's time; negative if
+        behind.
+        """
         return self._skew_ms(self.wall_ms())
 
     def _skew_ms(self, own_ms: int) -> int:
@@ -67,36 +79,44 @@ class PeerClocks:
         if near >= majority:
             self._agreed = own_ms, now_s
         if near >= majority or len(ahead) - near >= majority:
-            # The median: of an even number the one of the two in the middle that is nearer to ours.
+            # Use the median. For an even count, use the middle value that is closer to the local
+            # clock.
             ahead.sort()
             return min(ahead[(len(ahead) - 1) // 2], ahead[len(ahead) // 2], key=abs)
         if self._agreed is not None:
             return own_ms - self.agreed_ms()
-        # It is not known which clock is right. One that is ahead may do harm, one behind does not.
+        # It is unknown which clock is correct. Assume the worst: a fast clock can do harm, but a
+        # slow one cannot.
         return max(ahead)
 
     @property
     def off(self) -> bool:
-        """Whether this clock must not stamp."""
+        """Whether the local wall clock is too skewed to timestamp commands."""
         return abs(self.skew_ms()) > SKEW_MS_MAX
 
     def stamp_ms(self) -> int:
-        """The time for a command. Raises NoLeaderError: the next leader is asked."""
+        """Return the timestamp for a new command.
+
+        Raises NoLeaderError if the local clock cannot be trusted, so that the caller retries with
+        the next leader.
+        """
         own_ms = self.wall_ms()
         skew_ms = self._skew_ms(own_ms)
         if abs(skew_ms) > SKEW_MS_MAX:
             raise errors.NoLeaderError(
-                f"the clock of this leader is {abs(skew_ms) // 1000} s off those of its peers: it "
-                "stamps nothing, and hands over"
+                f"the clock of this leader is {abs(skew_ms) // 1000} s off those of its "
+                "peers, so it accepts no writes and is transferring leadership"
             )
         alone = self._agreed is None and not self._heard
         if alone and self._now_s() - self._began_s <= HEARD_S_MAX:
-            raise errors.NoLeaderError("this leader began anew, and has heard no peer's clock yet")
+            raise errors.NoLeaderError(
+                "this leader has just started and has not compared its clock with a peer's yet"
+            )
         return own_ms
 
 
 async def hand_over_while_off(clocks: PeerClocks, hand_over_all: Callable[[], None]) -> None:
-    """Give away what is led here for as long as this clock is off. Until cancelled."""
+    """Transfer leadership away for as long as the local clock is skewed. Runs until cancelled."""
     was_off = False
     while True:
         if clocks.off:
@@ -105,9 +125,10 @@ async def hand_over_while_off(clocks: PeerClocks, hand_over_all: Callable[[], No
             was_off = not was_off
             if was_off:
                 log.error(
-                    "the wall clock of this node is %+d s off those of its peers, or has jumped as "
-                    "far while no majority of them was there: it accepts no writes as a leader and "
-                    "hands leadership over; set the clock, or restart the node if it is right",
+                    "the wall clock of this node is %+d s off those of its peers, or has "
+                    "jumped by that much while no majority was reachable: the node accepts "
+                    "no writes as a leader and transfers its leadership; correct the clock, "
+                    "or restart the node if the clock is right",
                     clocks.skew_ms() // 1000,
                 )
             else:

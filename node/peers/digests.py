@@ -1,9 +1,10 @@
 """Compares the state of this node's replicas with that of their peers every few seconds.
 
-Each node asks for itself and judges for itself: a replica that finds a majority of its voters
-against it sets itself aside, as one with a damaged log does, and every node reports what it found
-(log, metric, status). With no majority against anybody, as when only two can be compared, nobody is
-set aside: who is right is not known, and the shard would have no quorum left.
+Each node queries its peers and decides independently. A replica that differs from a majority of its
+group's voters quarantines itself, just like one with a corrupt log. Every node reports its findings
+in its log, metrics and status. If no majority agrees, for example because only two replicas can be
+compared, no replica is quarantined: the correct state is unknown, and the shard would lose its
+quorum.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ log = logging.getLogger(__name__)
 
 COMPARE_S = 2.0
 ASK_S_MAX = 1.0
-# In one question: about a kilobyte of answer each.
+# The limit on groups per request. Each adds about a kilobyte to the response.
 GROUPS_MAX = 256
 
 _Answers = dict[GroupId, dict[ReplicaId, Digests]]
 
 
 class DigestExchange:
-    """One a node. `run` until cancelled."""
+    """Exchanges state digests with the peers to detect divergence, until `run` is cancelled."""
 
     def __init__(
         self,
@@ -47,7 +48,8 @@ class DigestExchange:
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._differing: dict[GroupId, frozenset[ReplicaId]] = {}
         self._serving: dict[GroupId, frozenset[ReplicaId]] = {}
-        self._elsewhere: set[GroupId] = set()  # without a replica here, and asked about
+        # The groups without a local replica whose health a caller wants to know.
+        self._elsewhere: set[GroupId] = set()
 
     async def run(self) -> None:
         while True:
@@ -55,21 +57,25 @@ class DigestExchange:
             await self.turn()
 
     def digests(self, group: GroupId) -> Digests:
-        """Of the replica here: ascending, the newest applied entry's last."""
+        """Return the local replica's recent digests, in ascending order of applied index."""
         return [(each.index, each.digest) for each in self._store.digests(group)]
 
     def differing(self, group: GroupId) -> frozenset[ReplicaId]:
-        """Replicas that were found to differ, and were not seen to agree since."""
+        """Return the replicas of a group that were found to differ and have not agreed since."""
         return self._differing.get(group, frozenset())
 
     def others_serving(self, group: GroupId) -> frozenset[ReplicaId]:
-        """Replicas on other nodes that served when they were asked last, and do not differ."""
+        """Return a group's remote replicas that were serving at the last query and do not
+        differ.
+        """
         return self._serving.get(group, frozenset()) - self.differing(group)
 
     def is_served(self, group: GroupId) -> bool:
-        """Whether a majority of the voters in the map served when they were asked last.
+        """Return whether a majority of a group's voters were serving on other nodes when last
+        queried.
 
-        Of a group without a replica here this is False until its voters were asked, a while later.
+        The voters are those in the cluster map. For a group without a local replica, the first call
+        only registers the group, and the result is False until the next round has queried it.
         """
         if group not in self._replicas:
             self._elsewhere.add(group)
@@ -97,7 +103,9 @@ class DigestExchange:
     # ---- comparing -------------------------------------------------------------------------------
 
     async def turn(self) -> None:
-        """Ask every peer, compare, report, and set aside the replica here that is wrong."""
+        """Query all peers, compare the digests, and quarantine local replicas that have
+        diverged.
+        """
         answers: _Answers = {}
         aside: dict[GroupId, set[ReplicaId]] = {}
         peers = [peer for peer in self._view.peers() if peer.node != self._view.node]
@@ -133,12 +141,13 @@ class DigestExchange:
             try:
                 found += (await stub.GetDigests(request, timeout=ASK_S_MAX)).replicas
             except grpc.aio.AioRpcError:
-                break  # down, or of an earlier release: asked again next time
+                # The peer is down or runs an earlier release. The next round queries it again.
+                break
         return found
 
     def _members(self, group: GroupId) -> frozenset[ReplicaId]:
-        # Of a replica that was set aside consensus knows nothing any more, and of one that was
-        # moved away it knows who was with it before.
+        # Both sources are needed: consensus has forgotten a quarantined replica, and it knows only
+        # the former members of a replica that was moved away.
         known = (self._host.configuration(group), self._view.members(group))
         return frozenset(
             member for each in known if each for member in (*each.voters, *each.learners)
@@ -150,8 +159,9 @@ class DigestExchange:
         configuration = self._host.configuration(group)
         own = self._replicas.get(group)
         if own is None or configuration is None:
-            return  # moved away meanwhile; or it has stopped itself
-        # Read now, behind the answers: the peers' newest index may be one that is kept here.
+            return  # The replica was moved away in the meantime, or has stopped.
+        # Read the local digests after the responses, so that they can include the peers' newest
+        # index.
         digests[own.replica] = self.digests(group)
         leader = own.leadership.leader
         verdict = compare(digests, voters=configuration.voters, leader=leader)
@@ -164,14 +174,17 @@ class DigestExchange:
             self._metrics.compared_index.labels(group).set(verdict.index)
         for replica in sorted(differing - before):
             log.error(
-                "replica %#x (node %d) of shard %d has another state than its peers%s",
+                "the state of replica %#x (node %d) of shard %d differs from that of its peers%s",
                 replica,
                 node_of(replica),
                 group,
-                "" if verdict is None else f", seen at applied index {verdict.index}",
+                "" if verdict is None else f" at applied index {verdict.index}",
             )
         self._differing[group] = differing
         self._metrics.diverged.labels(group).set(len(differing))
         if verdict is not None and verdict.certain and own.replica in verdict.differing:
-            why = f"a majority of its peers has another state at applied index {verdict.index}"
+            why = (
+                "its state differs from that of a majority of its peers at applied index "
+                f"{verdict.index}"
+            )
             await self._hosting.set_aside(own, why)

@@ -1,4 +1,4 @@
-"""Checks that a call between nodes comes from the node that it names, and is meant for this one."""
+"""Verifies the sender and the recipient that a call between two nodes claims."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from mailraft.wire import feature_levels
 
 
 class Introduction(Protocol):
-    """What a stream begins with: Hello, or SnapshotOffer."""
+    """The first message of a peer stream (Hello or SnapshotOffer), which names both nodes."""
 
     @property
     def cluster_id(self) -> str: ...
@@ -24,41 +24,51 @@ class Introduction(Protocol):
 
 
 def misdirected(view: ClusterView, caller: Introduction) -> str:
-    """Why a stream is not for this node; empty: it is."""
+    """Return the reason why a peer's call is not meant for this node, or "" if it is."""
     known = {peer.node for peer in view.peers()} - {view.node}
     if caller.cluster_id != view.cluster_id:
-        return "this is another cluster"
+        return "this node belongs to another cluster"
     if caller.to_node != view.node or caller.from_node not in known:
-        return f"this is node {view.node}; {caller.from_node} calls {caller.to_node}"
+        return (
+            f"this is node {view.node}, but the call is from node {caller.from_node} to node "
+            f"{caller.to_node}"
+        )
     return ""
 
 
 def too_old(view: ClusterView, node: int, level: int) -> str:
-    """Why a node of this feature level gets no stream, and opens none."""
+    """Return the message that explains why a node with too low a feature level cannot connect."""
     return (
-        f"the cluster is at feature level {view.feature_level}, node {node} understands {level}: "
-        f"it needs {feature_levels.version_of(view.feature_level)} or newer"
+        f"the cluster is at feature level {view.feature_level}, but node {node} supports "
+        f"only {level}: it needs {feature_levels.version_of(view.feature_level)} or newer"
     )
 
 
 async def refuse_impostor(
     context: grpc.aio.ServicerContext[Any, Any], caller: Introduction
 ) -> None:
-    """Abort unless the certificate is that of the node that calls: its name is node-<number>.
+    """Abort the call unless the client certificate is named node-<number> for the calling node.
 
-    The cluster's authority also signs clients and routers. Without TLS (--insecure, loopback only)
-    nobody has a name, and everybody is believed.
+    The name must be checked because the cluster's certificate authority also signs clients and
+    routers. Without TLS (--insecure, loopback only) there are no names, and every caller is
+    trusted.
     """
     names = context.auth_context().get("x509_common_name")
     if names is not None and list(names) != [f"node-{caller.from_node}".encode()]:
         await context.abort(
-            grpc.StatusCode.PERMISSION_DENIED, f"not the certificate of node {caller.from_node}"
+            grpc.StatusCode.PERMISSION_DENIED,
+            f"the client certificate is not that of node {caller.from_node}",
         )
 
 
 async def refuse_stranger(context: grpc.aio.ServicerContext[Any, Any], view: ClusterView) -> None:
-    """Abort unless the certificate is that of any node of this cluster (see refuse_impostor)."""
+    """Abort the call unless the client certificate belongs to a node of this cluster.
+
+    Without TLS there are no certificates, and every caller is trusted.
+    """
     names = context.auth_context().get("x509_common_name")
     members = {f"node-{peer.node}".encode() for peer in view.peers()}
     if names is not None and not members & set(names):
-        await context.abort(grpc.StatusCode.PERMISSION_DENIED, "not the certificate of a node")
+        await context.abort(
+            grpc.StatusCode.PERMISSION_DENIED, "the client certificate is not that of a node"
+        )

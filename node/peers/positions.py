@@ -1,4 +1,4 @@
-"""Asks other nodes how far their replicas of a group are, for QUORUM reads."""
+"""Queries other nodes for the log positions of their replicas, for QUORUM reads."""
 
 from __future__ import annotations
 
@@ -12,19 +12,20 @@ from mailraft.node.consensus.quorum_reads import Position
 from mailraft.node.runtime.loop import Runtime
 from mailraft.wire.channels import Channels
 
-# Less than a router gives a try, so that it hears how many answer.
+# This is shorter than a router's timeout per attempt, so that the router learns how many replicas
+# responded.
 ASK_S_MAX = 0.8
 
 
 class PositionExchange:
-    """One a node."""
+    """Reports the positions of this node's replicas, and queries those of its peers."""
 
     def __init__(self, view: ClusterView, runtime: Runtime, channels: Channels) -> None:
         self._view, self._channels = view, channels
         self._store, self._host = runtime.store, runtime.host
 
     def own(self, group: GroupId) -> Position | None:
-        """Of the replica here; None where none runs."""
+        """Return the position of a group's local replica, or None if none is running."""
         return self._host.position(group, self._store.applied(group)[0])
 
     def answer(
@@ -45,9 +46,10 @@ class PositionExchange:
     async def others(
         self, own: Position, group: GroupId, count: int, *, within_s: float
     ) -> list[Position]:
-        """Of the first `count` other voters that answer, fewer when not so many do in time.
+        """Return the positions of the first `count` other voters that respond.
 
-        All are asked, so that one that is down costs nothing but a message.
+        The result is shorter if fewer respond in time. All voters are queried, so one that is down
+        costs only a message.
         """
         nodes = {node_of(voter) for voter in own.voters} - {self._view.node}
         peers = [peer for peer in self._view.peers() if peer.node in nodes]
@@ -72,11 +74,11 @@ class PositionExchange:
             group=group,
         )
         try:
-            # One that has just come back is waited for, until its channel connects again: it may
-            # be the one that is needed.
+            # Wait for the channel to reconnect, because a peer that has just restarted may be
+            # needed for the quorum.
             answer = await stub.GetPosition(request, timeout=timeout_s, wait_for_ready=True)
         except grpc.aio.AioRpcError:
-            return None  # down, without the replica, or of an earlier release
+            return None  # The peer is down, lacks the replica, or runs an earlier release.
         return Position(
             answer.replica,
             answer.applied_index,

@@ -1,4 +1,4 @@
-"""PeerService: takes in the streams of other nodes, their snapshots, and what they ask."""
+"""PeerService, which accepts Raft streams, snapshots and queries from other nodes."""
 
 from __future__ import annotations
 
@@ -31,8 +31,9 @@ SESSIONS_KEPT = 1_024
 class _Sessions:
     """Numbers the sessions of peers in the order in which they reach this node.
 
-    Not by their own numbers: a peer whose clock was set back would not be heard until it has caught
-    up. One that is accepted late has been given up by its sender, and carries no frames.
+    The peers' own session numbers are timestamps, so a peer whose clock was set back would be
+    ignored until the clock caught up. Arrival order is safe because a session that is accepted late
+    has been abandoned by its sender and carries no frames.
     """
 
     def __init__(self) -> None:
@@ -40,17 +41,20 @@ class _Sessions:
         self._next = itertools.count(1)
 
     def number(self, hello: raft_pb2.Hello) -> int:
-        """The same for both streams of a session."""
+        """Return the local number of a peer's session, which is the same for both of its
+        streams.
+        """
         key = hello.from_node, hello.session
         if key not in self._numbers:
             self._numbers[key] = next(self._next)
-            if len(self._numbers) > SESSIONS_KEPT:  # both streams of the oldest are open long since
+            # Both streams of the oldest session were opened long ago.
+            if len(self._numbers) > SESSIONS_KEPT:
                 del self._numbers[next(iter(self._numbers))]
         return self._numbers[key]
 
 
 class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
-    """The incoming side: checks who opens a stream, then hands frames to the runtime."""
+    """Authenticates incoming peer streams, and passes their frames to the runtime."""
 
     def __init__(
         self,
@@ -69,7 +73,9 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
         self._sessions = _Sessions()
 
     def close(self) -> None:
-        """End the streams of peers, which would outlast any grace: peers never end them."""
+        """Cancel the incoming peer streams, which would otherwise outlast any shutdown grace
+        period.
+        """
         for handler in self._open:
             handler.cancel()
 
@@ -78,7 +84,7 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
         request_iterator: AsyncIterator[snapshot_pb2.InstallSnapshotRequest],
         context: grpc.aio.ServicerContext,  # type: ignore[type-arg]
     ) -> AsyncIterator[snapshot_pb2.InstallSnapshotResponse]:
-        # gRPC knows by the kind of this function that it answers with a stream.
+        # gRPC requires a streaming handler to be an async generator function.
         async for answer in self._snapshots.serve(request_iterator, context):
             yield answer
 
@@ -98,7 +104,7 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
         await self._admit(context, request)
         position = self._positions.answer(request)
         if position is None:
-            await context.abort(grpc.StatusCode.NOT_FOUND, "no replica of the group runs here")
+            await context.abort(grpc.StatusCode.NOT_FOUND, "this node runs no replica of the group")
         return position
 
     async def Exchange(  # noqa: N802  # the name of the RPC
@@ -137,7 +143,9 @@ class PeerService(peer_service_pb2_grpc.PeerServiceServicer):
         except TimeoutError:
             first = None
         if first is None or not first.HasField("hello"):
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "a stream begins with its Hello")
+            await context.abort(
+                grpc.StatusCode.INVALID_ARGUMENT, "a peer stream must begin with a Hello"
+            )
         await self._admit(context, first.hello)
         level = first.hello.feature_level or feature_levels.FIRST
         if level < self._view.feature_level:

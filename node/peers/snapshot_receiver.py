@@ -1,8 +1,8 @@
-"""Receives snapshots into a generation that nobody reads yet, and hands whole ones to consensus.
+"""Receives a snapshot into a new generation, and passes it to consensus once it is complete.
 
-A crash at any point leaves the replica as it was, or as the snapshot made it: the generation's
-number is on disk before its first row, and one write makes it the live one. A stream that breaks
-off is gone on with where it ended, for a while.
+A crash at any point leaves either the old replica or the installed snapshot. The generation number
+is durable before its first row is written, and a single write makes the generation live. An
+interrupted transfer can be resumed for a limited time.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ from mailraft.node.runtime.snapshot_frames import pack_from_wire
 
 log = logging.getLogger(__name__)
 
-# Snapshots that a node takes in at the same time; one a group.
+# The limit on snapshots that a node receives concurrently. Each group can have only one.
 RECEIVING_MAX = 2
-# How long the half of one is kept for a stream that goes on with it.
+# How long a partial snapshot is kept for the sender to resume it.
 RESUME_S_MAX = 60.0
-# A sender that says nothing for so long is gone.
+# A sender that is silent for this long counts as gone.
 SILENCE_S_MAX = 20.0
 
 DONE, REFUSED = snapshot_pb2.SNAPSHOT_VERDICT_DONE, snapshot_pb2.SNAPSHOT_VERDICT_REFUSED
 
 
 class _RefusedError(Exception):
-    """Why it is not taken; the sender gets the reason."""
+    """The receiver rejects a snapshot. The message is sent to the sender as the reason."""
 
 
 @dataclass(slots=True)
 class _Receiving:
-    """A snapshot that is coming in."""
+    """The state of a snapshot that is being received."""
 
     offer: snapshot_pb2.SnapshotOffer
     generation: int
@@ -54,7 +54,7 @@ class _Receiving:
 
 
 class SnapshotReceiver:
-    """What PeerService.InstallSnapshot does."""
+    """Implements the PeerService.InstallSnapshot RPC."""
 
     def __init__(self, view: ClusterView, runtime: Runtime) -> None:
         self._view, self._runtime = view, runtime
@@ -69,7 +69,7 @@ class SnapshotReceiver:
         first = await _next(requests)
         if first is None or not first.HasField("offer"):
             await context.abort(
-                grpc.StatusCode.INVALID_ARGUMENT, "a snapshot begins with its offer"
+                grpc.StatusCode.INVALID_ARGUMENT, "a snapshot stream must begin with an offer"
             )
         offer = first.offer
         await refuse_impostor(context, offer)
@@ -84,7 +84,7 @@ class SnapshotReceiver:
             async for answer in self._take(requests, receiving):
                 yield answer
         except (_RefusedError, SnapshotDamagedError, EngineError) as error:
-            log.warning("snapshot of shard %d refused: %s", offer.group, error)
+            log.warning("rejected a snapshot of shard %d: %s", offer.group, error)
             if receiving is not None:
                 self._drop(receiving)
             yield snapshot_pb2.InstallSnapshotResponse(verdict=REFUSED, reason=str(error))
@@ -92,7 +92,7 @@ class SnapshotReceiver:
             if receiving is not None:
                 receiving.streaming, receiving.idle_since_s = False, time.monotonic()
 
-    # ---- the beginning ---------------------------------------------------------------------------
+    # ---- starting a transfer ---------------------------------------------------------------------
 
     def _check(self, offer: snapshot_pb2.SnapshotOffer) -> None:
         reason = misdirected(self._view, offer)
@@ -100,31 +100,34 @@ class SnapshotReceiver:
             raise _RefusedError(reason)
         status = self._host.status(offer.group)
         if status is None or status.replica != offer.to_replica:
-            raise _RefusedError(f"replica {offer.to_replica:#x} does not run here")
+            raise _RefusedError(f"replica {offer.to_replica:#x} does not run on this node")
 
     def _is_held(self, offer: snapshot_pb2.SnapshotOffer) -> bool:
         status = self._host.status(offer.group)
         return status is not None and status.commit_index >= offer.index
 
     async def _begin(self, offer: snapshot_pb2.SnapshotOffer) -> _Receiving:
-        """Go on with the half that is here, or begin under a new generation."""
+        """Resume the partial snapshot that matches an offer, or start one under a new
+        generation.
+        """
         self._expire()
         found = self._receiving.get(offer.group)
         if found is not None:
             if found.streaming:
-                raise _RefusedError("another snapshot of the group is coming in")
+                raise _RefusedError("another snapshot of the group is being received")
             if found.offer == offer:
                 found.streaming = True
                 return found
             self._drop(found)
         if len(self._receiving) >= RECEIVING_MAX:
-            raise _RefusedError(f"{RECEIVING_MAX} snapshots are coming in already")
+            raise _RefusedError(f"{RECEIVING_MAX} snapshots are already being received")
         generation = self._store.burn_generation(offer.group)
         receiving = _Receiving(offer, generation, self._store.receive(offer.group, generation))
         self._receiving[offer.group] = receiving
         try:
             await self._runtime.flushed()
-        except BaseException:  # its sender is gone, and nobody else knows of it yet
+        # The sender is gone, and no other code knows about this transfer yet.
+        except BaseException:
             self._drop(receiving)
             raise
         failpoints.hit("snapshot.after_burn")
@@ -142,7 +145,7 @@ class SnapshotReceiver:
             receiving.sink.discard()
             self._store.drop_generation(receiving.offer.group, receiving.generation)
 
-    # ---- the rest --------------------------------------------------------------------------------
+    # ---- receiving the data ----------------------------------------------------------------------
 
     async def _take(
         self,
@@ -159,7 +162,7 @@ class SnapshotReceiver:
                     yield snapshot_pb2.InstallSnapshotResponse(verdict=DONE)
                     return
                 case _:
-                    raise _RefusedError("a frame of an unknown kind")
+                    raise _RefusedError("received a frame of an unknown kind")
 
     async def _finish(self, receiving: _Receiving, end: snapshot_pb2.SnapshotEnd) -> None:
         offer = receiving.offer
@@ -169,7 +172,8 @@ class SnapshotReceiver:
             AppliedPosition(offer.index, offer.index_term, offer.digest),
         )
         failpoints.hit("snapshot.after_ingest")
-        del self._receiving[offer.group]  # from here on the generation is consensus' to decide on
+        # From here on, consensus decides whether the generation is installed or dropped.
+        del self._receiving[offer.group]
         base = LogBase(offer.index, offer.index_term, decode_configuration(offer.configuration))
         installed = await self._runtime.install(
             SnapshotArrived(
@@ -177,11 +181,11 @@ class SnapshotReceiver:
             )
         )
         log.info(
-            "snapshot of shard %d at %d from node %d is %s",
+            "the snapshot of shard %d at index %d from node %d is %s",
             offer.group,
             offer.index,
             offer.from_node,
-            "live" if installed else "not needed any more",
+            "live" if installed else "no longer needed",
         )
 
 

@@ -1,7 +1,8 @@
-"""Sends snapshots: one at a time a node, throttled, within a window, on a connection of its own.
+"""Sends snapshots to other nodes, one at a time and on a separate connection.
 
-A snapshot is read from iterators that were made in one turn of the loop; they live as long as the
-attempt to send it, over broken streams too. How long reading holds the loop is measured.
+Transfers are throttled and limited by a send window. A snapshot is read from iterators that are
+created within one event loop iteration. They are kept for the whole transfer, even if the stream
+breaks and is resumed. The time for which reading blocks the event loop is measured.
 """
 
 from __future__ import annotations
@@ -29,42 +30,42 @@ from mailraft.wire.credentials import OWN_CONNECTION, AnyCredentials, open_chann
 
 log = logging.getLogger(__name__)
 
-# What may be on its way without an acknowledgement.
+# The limit on unacknowledged bytes.
 WINDOW_BYTES = 4 * 1024 * 1024
-# The receiver may have to flush, ingest and wait for a turn in between.
+# Between two responses, the receiver may have to flush, ingest and wait for a Raft step.
 STALL_S_MAX = 20.0
 ATTEMPTS_MAX = 5
 RESUME_S = 0.2
-# Between a snapshot that failed and the next to the same replica.
+# The delay between a failed snapshot and the next one to the same replica.
 RETRY_S = 1.0
 QUEUE_MAX = 1_024
-# Not shared with other channels to the same address: its bytes must not delay theirs.
+# The connection is not shared, so that snapshot data does not delay other traffic to the same node.
 CHANNEL_OPTIONS = (*PEER_OPTIONS, *OWN_CONNECTION)
 
 DONE, REFUSED = snapshot_pb2.SNAPSHOT_VERDICT_DONE, snapshot_pb2.SNAPSHOT_VERDICT_REFUSED
 
 
-# A new stream may go on where the old one ended.
+# After these errors, a new stream can resume the transfer.
 _BREAKS_OFF = (TimeoutError, OSError, grpc.aio.AioRpcError)
 
 
 class SnapshotRefusedError(Exception):
-    """The receiver does not take it, or there is nothing to send any more."""
+    """The receiver rejected a snapshot, or the sender can no longer send it."""
 
 
 class _Feed:
-    """Packs in order, kept until they are acknowledged, so that a new stream can go on."""
+    """Supplies a snapshot's packs in order, and keeps unacknowledged ones for a resumed stream."""
 
     def __init__(self, source: SnapshotSource) -> None:
         self._source = source
         self._packs: Iterator[Pack] = source.packs()
-        self._kept: deque[Pack] = deque()  # read, and not acknowledged
-        self._next = 0  # in _kept: how many of them are sent on this stream
+        self._kept: deque[Pack] = deque()  # The packs that were read but not acknowledged.
+        self._next = 0  # The number of unacknowledged packs already sent on the current stream.
         self.in_flight_bytes = self.sent_bytes = 0
         self.held_loop_ms = 0.0
 
     def take(self) -> Pack | None:
-        """The next pack to send; None behind the last. Raises CorruptionError."""
+        """Return the next pack to send, or None after the last one. Raises CorruptionError."""
         if self._next == len(self._kept):
             began_s = time.perf_counter()
             pack = next(self._packs, None)
@@ -79,7 +80,7 @@ class _Feed:
         return pack
 
     def held(self, count: int) -> None:
-        """The receiver holds the first `count` packs."""
+        """Release the first `count` packs, which the receiver has acknowledged."""
         while self._kept and self._kept[0].number < count:
             if self._next == 0:
                 self._kept.popleft()
@@ -88,11 +89,14 @@ class _Feed:
             self.in_flight_bytes -= self._kept.popleft().size_bytes
 
     def resume(self, count: int) -> None:
-        """A new stream goes on behind `count` packs. Raises SnapshotRefusedError if it cannot."""
+        """Prepare to resume on a new stream, after the `count` packs that the receiver has.
+
+        Raises SnapshotRejectedError if the next pack is no longer available.
+        """
         self._next = self.in_flight_bytes = 0
         self.held(count)
         if self._kept and self._kept[0].number != count:
-            raise SnapshotRefusedError(f"pack {count} is not kept any more")
+            raise SnapshotRefusedError(f"cannot resume, because pack {count} is no longer buffered")
 
     def end(self) -> snapshot_pb2.SnapshotEnd:
         return end_to_wire(self._source)
@@ -100,7 +104,7 @@ class _Feed:
 
 @dataclass(slots=True)
 class SnapshotMetrics:
-    """Of all snapshots that this node has sent."""
+    """The totals of all snapshots that this node has sent."""
 
     sent: int = 0
     failed: int = 0
@@ -109,7 +113,7 @@ class SnapshotMetrics:
 
 
 class SnapshotSender:
-    """Sends what hosts want sent, one after the other."""
+    """Sends the snapshots that consensus requests, one after another."""
 
     def __init__(
         self,
@@ -121,12 +125,13 @@ class SnapshotSender:
         self._view, self._credentials, self._throttle = view, credentials, throttle
         self._store, self._host, self._submit = runtime.store, runtime.host, runtime.submit
         self._queue: asyncio.Queue[SnapshotWanted] = asyncio.Queue(QUEUE_MAX)
-        self._next_id = time.time_ns()  # another life of this node gives other ids
+        # Start from the clock, so that ids differ between process runs.
+        self._next_id = time.time_ns()
         self.metrics = SnapshotMetrics()
 
     def want(self, wanted: SnapshotWanted) -> None:
-        """Send one, when its turn comes; consensus hears when that is over."""
-        if self._queue.full():  # the host asks again
+        """Queue a snapshot to be sent. Consensus receives SnapshotSent when the transfer ends."""
+        if self._queue.full():  # Consensus will request it again.
             self._report_later(wanted)
         else:
             self._queue.put_nowait(wanted)
@@ -165,12 +170,17 @@ class SnapshotSender:
             except _BREAKS_OFF as error:
                 if attempt == ATTEMPTS_MAX:
                     raise
-                log.info("snapshot of shard %d breaks off: %s", wanted.group, _short(error))
+                log.info(
+                    "the snapshot transfer of shard %d was interrupted: %s",
+                    wanted.group,
+                    _short(error),
+                )
                 await asyncio.sleep(RESUME_S * attempt)
         self.metrics.sent_bytes += feed.sent_bytes
         self.metrics.held_loop_ms_max = max(self.metrics.held_loop_ms_max, feed.held_loop_ms)
         log.info(
-            "snapshot of shard %d at %d: %.1f MiB to node %d in %.2f s; the loop was held %.1f ms",
+            "sent a snapshot of shard %d at index %d: %.1f MiB to node %d in %.2f s; the "
+            "event loop was blocked for up to %.1f ms",
             wanted.group,
             offer.index,
             feed.sent_bytes / (1 << 20),
@@ -180,14 +190,14 @@ class SnapshotSender:
         )
 
     def _begin(self, wanted: SnapshotWanted) -> tuple[snapshot_pb2.SnapshotOffer, _Feed]:
-        """Pin the state as it is in this turn of the loop: no await in here."""
+        """Pin a group's state and build the snapshot offer. This method must not await."""
         status = self._host.status(wanted.group)
         if status is None or not status.leading:
-            raise SnapshotRefusedError("this replica leads no more")
+            raise SnapshotRefusedError("this replica is no longer the leader")
         source = self._store.snapshot(wanted.group)
         applied = source.applied
         configuration = self._host.configuration_at(wanted.group, applied.index)
-        assert configuration is not None, "its status is known"
+        assert configuration is not None, "a group with a status has a configuration"
         self._next_id += 1
         offer = snapshot_pb2.SnapshotOffer(
             cluster_id=self._view.cluster_id,
@@ -211,7 +221,7 @@ class SnapshotSender:
         number = node_of(wanted.replica)
         peer = next((peer for peer in self._view.peers() if peer.node == number), None)
         if peer is None:
-            raise SnapshotRefusedError(f"node {number} is no member of the cluster")
+            raise SnapshotRefusedError(f"node {number} is not a member of the cluster")
         async with open_channel(peer.address, self._credentials, CHANNEL_OPTIONS) as channel:
             stub = peer_service_pb2_grpc.PeerServiceStub(channel)
             stream = _Stream(stub)
@@ -228,7 +238,8 @@ class SnapshotSender:
     async def _pump(self, stream: _Stream, feed: _Feed) -> None:
         while (pack := feed.take()) is not None:
             await stream.write(snapshot_pb2.InstallSnapshotRequest(pack=pack_to_wire(pack)))
-            await self._throttle.spent(pack.size_bytes)  # over all snapshots of this node
+            # One throttle covers all snapshots of this node.
+            await self._throttle.spent(pack.size_bytes)
             while feed.in_flight_bytes > WINDOW_BYTES:
                 feed.held((await stream.read()).packs_held)
         await stream.write(snapshot_pb2.InstallSnapshotRequest(end=feed.end()))
@@ -237,7 +248,7 @@ class SnapshotSender:
 
 
 class _Stream:
-    """The call, each step of it within STALL_S_MAX."""
+    """An InstallSnapshot call in which each read and write times out after STALL_S_MAX."""
 
     def __init__(self, stub: peer_service_pb2_grpc.PeerServiceAsyncStub) -> None:
         self._call = stub.InstallSnapshot()  # type: ignore[call-arg]  # as PeerStream's

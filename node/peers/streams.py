@@ -1,15 +1,17 @@
-"""The streams to other nodes: two to each carry the Raft messages of all groups.
+"""The outgoing streams to other nodes.
 
-A stream is one way; its Hello says whose it is, and is answered before anything else is sent. What
-cannot be sent is dropped: Raft sends it again.
+Two per peer carry the Raft messages of all groups.
 
-One stream is for appends, which carry bodies, the other for everything else: heartbeats, votes,
-acknowledgements, reads. Each has a connection and a bounded queue of its own, so that
-nothing waits behind bodies, whatever flow control, a full socket or a slow reader does to them.
-Order is kept within each, and nothing is promised between the two: a heartbeat may pass the append
-that was sent before it, as on any network that Raft is made for. Appends are never split over both,
-since one that passed another would be refused and sent again. Both streams are of one session: if
-either ends, so does the other, and what still arrives of them is dropped by its session's number.
+Each stream is one-way. It starts with a Hello that identifies the sender, and nothing else is sent
+until the Hello is accepted. Frames that cannot be sent are dropped, because Raft retransmits.
+
+The bulk stream carries appends, which contain message bodies. The control stream carries everything
+else: heartbeats, votes, acknowledgements and reads. Each has its own connection and bounded queue,
+so control messages never wait behind bodies, regardless of flow control, a full socket or a slow
+reader. Order is preserved within a stream but not between the two, so a heartbeat may overtake an
+earlier append, which Raft tolerates. Appends always use the same stream, because a reordered append
+would be rejected and resent. Both streams form one session. If either ends, the other is closed
+too, and late frames are dropped by their session number.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from mailraft.wire.credentials import OWN_CONNECTION, AnyCredentials, open_chann
 
 log = logging.getLogger(__name__)
 
-# One frame: FRAME_BYTES_MAX of the host and one largest entry behind it, with room.
+# A frame holds up to FRAME_BYTES_MAX plus one entry of maximum size. This limit leaves a margin.
 PEER_MESSAGE_BYTES_MAX = 16 * 1024 * 1024
 PEER_OPTIONS = (
     ("grpc.max_receive_message_length", PEER_MESSAGE_BYTES_MAX),
@@ -54,7 +56,7 @@ _Call = grpc.aio.StreamUnaryCall[Any, Any]
 
 
 class _Lane:
-    """Frames that wait for one stream."""
+    """A bounded queue of serialized frames that wait to be sent on one stream."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -63,7 +65,8 @@ class _Lane:
         self._ready = asyncio.Event()
 
     def put(self, frame: raft_pb2.ExchangeRequest) -> None:
-        serialized = frame.SerializeToString()  # ByteSize() costs as much
+        # Calling ByteSize() first would cost as much as serializing.
+        serialized = frame.SerializeToString()
         if self._queue_bytes + len(serialized) <= self._bytes_max:
             self._queue.append(serialized)
             self._queue_bytes += len(serialized)
@@ -74,11 +77,12 @@ class _Lane:
         self._queue_bytes = 0
 
     async def pump(self, call: _Call) -> None:
-        """Send until the call ends. Raises what it ended with."""
+        """Send queued frames until the call ends, and raise the error that ended it."""
         call.add_done_callback(lambda _: self._ready.set())
         while not call.done():
             while self._queue:
-                await call.write(self._queue[0])  # counts until it is on its way
+                # The frame counts towards the limit until it is written.
+                await call.write(self._queue[0])
                 self._queue_bytes -= len(self._queue.popleft())
             self._ready.clear()
             if self._queue or call.done():
@@ -88,11 +92,11 @@ class _Lane:
 
 
 class _TooOldError(Exception):
-    """The peer does not understand what the cluster has enabled."""
+    """The peer's release does not support the cluster's feature level."""
 
 
 class PeerLink:
-    """The outgoing streams to one peer, opened again for as long as the node runs."""
+    """The two outgoing streams to one peer, which are reopened for as long as the node runs."""
 
     def __init__(
         self,
@@ -104,12 +108,12 @@ class PeerLink:
         self._peer, self._view, self._credentials, self._submit = peer, view, credentials, submit
         self._control, self._bulk = _Lane(CONTROL_QUEUE_BYTES_MAX), _Lane(BULK_QUEUE_BYTES_MAX)
         self._up = False
-        self._level = feature_levels.FIRST  # that the peer gave last
+        self._level = feature_levels.FIRST  # The feature level that the peer last reported.
         self._there = asyncio.Event()
 
     @property
     def too_old(self) -> bool:
-        """Whether the peer is sent nothing, since it may not understand it."""
+        """Whether the peer's feature level is below the cluster's, so that nothing may be sent."""
         return self._level < self._view.feature_level
 
     @property
@@ -117,7 +121,7 @@ class PeerLink:
         return self._up and self.too_old
 
     def try_now(self) -> None:
-        """The peer is there: it has just opened a stream of its own."""
+        """Skip the reconnection delay, because the peer has just opened a stream to this node."""
         self._there.set()
 
     def send(self, frame: raft_pb2.ExchangeRequest) -> None:
@@ -128,7 +132,8 @@ class PeerLink:
         pause_s = RECONNECT_MIN_S
         while True:
             began_s = time.monotonic()
-            # Before the try: a peer that says that it is there while this one fails is not missed.
+            # Clear the event before the attempt, so that a signal during a failing attempt is not
+            # lost.
             self._there.clear()
             try:
                 await self._one_session()
@@ -136,16 +141,16 @@ class PeerLink:
                 grpc.aio.AioRpcError,
                 TimeoutError,
                 asyncio.InvalidStateError,
-                OSError,  # its certificate's files cannot be read now
+                OSError,  # The certificate files cannot be read at the moment.
                 _TooOldError,
             ) as error:
-                log.info("streams to %s end: %s", self._peer.name, _short(error))
+                log.info("the streams to %s have ended: %s", self._peer.name, _short(error))
             if time.monotonic() - began_s > RECONNECT_MAX_S:
                 pause_s = RECONNECT_MIN_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._there.wait()
-            # Who is back may not listen yet: it is tried often again.
+            # A peer that has just restarted may not be listening yet, so retry quickly.
             back = self._there.is_set()
             pause_s = RECONNECT_MIN_S if back else min(2 * pause_s, RECONNECT_MAX_S)
 
@@ -180,19 +185,22 @@ class PeerLink:
     @contextlib.asynccontextmanager
     async def _stream(self, hello: raft_pb2.Hello) -> AsyncIterator[_Call]:
         async with open_channel(self._peer.address, self._credentials, _STREAM_OPTIONS) as channel:
-            exchange = channel.stream_unary(_EXCHANGE, None, None)  # its frames are serialized
+            # The frames are already serialized.
+            exchange = channel.stream_unary(_EXCHANGE, None, None)
             call: _Call = exchange()  # type: ignore[call-arg]  # written to, not iterated
             try:
                 async with asyncio.timeout(HELLO_S_MAX):
                     await call.write(raft_pb2.ExchangeRequest(hello=hello).SerializeToString())
-                    answer = await call.initial_metadata()  # sent when the Hello was accepted
+                    # The peer sends it when it accepts the Hello.
+                    answer = await call.initial_metadata()
                 if call.done():
-                    await call  # raises what it was refused with
+                    await call  # This raises the error with which the peer rejected the stream.
                 self._level = feature_levels.told_in(answer)
                 if self.too_old:
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(REFUSED_S):
-                            await call  # a refusal is on its way, for this reason or another
+                            # Prefer the peer's own rejection, which may give another reason.
+                            await call
                     raise _TooOldError(too_old(self._view, self._peer.node, self._level))
                 yield call
             finally:
@@ -200,7 +208,7 @@ class PeerLink:
 
 
 class PeerStreams:
-    """The outgoing streams of a node to all peers; what the runtime sends through."""
+    """The outgoing streams to all peers of a node, through which the runtime sends frames."""
 
     def __init__(
         self,
@@ -216,7 +224,9 @@ class PeerStreams:
         self._tasks: dict[Peer, asyncio.Task[None]] = {}
 
     def refresh(self) -> None:
-        """Have streams to every peer of the map as it is now, and to no other."""
+        """Open streams to the peers in the current cluster map, and close those to any other
+        node.
+        """
         peers = {peer for peer in self._view.peers() if peer.node != self._view.node}
         old = {peer for peer in self._tasks if self._links[peer.node].open_to_old}
         for gone in (self._tasks.keys() - peers) | old:
@@ -237,7 +247,7 @@ class PeerStreams:
             link.send(frame)
 
     def try_now(self, peer: int) -> None:
-        """A node that was gone is back: wait no longer before streams to it are opened again."""
+        """Reconnect to a peer immediately, because it is known to be up again."""
         link = self._links.get(peer)
         if link is not None:
             link.try_now()

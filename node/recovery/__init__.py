@@ -1,1 +1,1 @@
-"""Copies of a shard that lost its majority for good, and how one of them goes on alone."""
+"""Recovery of a shard that has permanently lost its majority, from one remaining copy."""

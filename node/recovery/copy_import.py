@@ -1,8 +1,8 @@
-"""Imports a copy of a shard that was set aside into the live store.
+"""Imports a quarantined or kept copy of a shard into the live store.
 
-As a snapshot of a peer is received (runtime/snapshot_receiver.py): under a generation of its own,
-which nobody reads, and whose number is on disk before its first row. One write makes it the
-replica's; without that it is removed.
+The import works like receiving a snapshot (see peers/snapshot_receiver.py). The rows are written
+under a new generation, whose number is durable before the first row. A single write makes that
+generation live; without that write it is removed.
 """
 
 from __future__ import annotations
@@ -35,23 +35,26 @@ from mailraft.node.runtime.snapshot_frames import pack_from_wire
 
 @dataclass(frozen=True, slots=True)
 class ImportedCopy:
-    """All of a copy, in a generation that is not live."""
+    """A completely imported copy of a shard, stored in a generation that is not live yet."""
 
     generation: int
     offer: snapshot_pb2.SnapshotOffer
-    entries: tuple[Entry, ...]  # of its log, behind what was applied
+    entries: tuple[Entry, ...]  # The copy's log entries after its applied index.
     lost_bodies: int
 
     @property
     def end(self) -> tuple[int, int]:
-        """Term and index of the last entry."""
+        """The term and index of the copy's last log entry."""
         if self.entries:
             return self.entries[-1].term, self.entries[-1].index
         return self.offer.index_term, self.offer.index
 
     def writes(self, group: GroupId, known: Configuration, term: int) -> list[Write]:
-        """What makes it the replica's. known, term: of the replica here, which may have been forced
-        since the copy was made: nothing of that may be given a second time.
+        """Return the writes that replace the local replica's data with this copy.
+
+        `known` and `term` are the local replica's configuration and term. The replica may have been
+        forced since the copy was made, so neither its configuration version nor its term may be
+        reused.
         """
         offer = self.offer
         newest = max(known, decode_configuration(offer.configuration), key=lambda c: c.version)
@@ -71,9 +74,10 @@ async def import_copy(
     frames: AsyncIterator[tuple[int, bytes]],
     end: tuple[int, int],
 ) -> ImportedCopy:
-    """frames: of copy_reader. end: term and index of the last entry that has to be there. Whatever
-    it raises, nothing is left of it: UnreadableCopyError, SnapshotDamagedError, DamagedEntryError,
-    DiskError.
+    """Import a copy of a shard from the frames of copy_reader, without making it live.
+
+    `end` is the expected term and index of the copy's last entry. Any error leaves nothing behind.
+    Raises UnreadableCopyError, SnapshotDamagedError, DamagedEntryError or DiskError.
     """
     store = runtime.store
     generation = store.burn_generation(group)
@@ -81,7 +85,7 @@ async def import_copy(
         await runtime.flushed()
         imported = await _take(store.receive(group, generation), generation, frames)
         if imported.end != end:
-            raise UnreadableCopyError(f"it ends at {imported.end[1]}, not at {end[1]}")
+            raise UnreadableCopyError(f"the copy ends at index {imported.end[1]}, not at {end[1]}")
     except BaseException:
         store.drop_generation(group, generation)
         raise
@@ -111,8 +115,8 @@ async def _take(
                 case copy_reader.DONE:
                     lost_bodies = int(data)
                 case _:
-                    raise AssertionError(f"a frame of kind {kind}")
-            await asyncio.sleep(0)  # calls to other shards come in between
+                    raise AssertionError(f"unexpected frame of kind {kind}")
+            await asyncio.sleep(0)  # Let calls to other shards run in between.
     except BaseException:
         sink.discard()
         raise
@@ -120,7 +124,7 @@ async def _take(
 
 
 def _without_members(entry: Entry) -> Entry:
-    """Who was in the group then has no say in it any more."""
+    """Replace a configuration entry with a no-op, so that former members do not return."""
     if entry.kind is not EntryKind.CONFIGURATION:
         return entry
     return Entry(entry.index, entry.term, EntryKind.NOOP)

@@ -1,6 +1,6 @@
-"""Decides whether a replica that the map places elsewhere may be removed from this node.
+"""Decides whether a replica that the cluster map places elsewhere can be removed from this node.
 
-It stays while it may be the best copy that is left of its shard.
+A replica is kept as long as it may be the best remaining copy of its shard.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 class Removal:
-    """One a node."""
+    """Decides when this node can safely delete a replica that is no longer a member."""
 
     def __init__(
         self,
@@ -31,8 +31,11 @@ class Removal:
         self._store, self._host = runtime.store, runtime.host
 
     def may_remove(self, group: GroupId) -> bool:
-        """Of a shard that an operator let go on with another copy, what is here stays aside. Else
-        a majority of its members has to serve: then they have all that was acknowledged.
+        """Return whether the local replica of a group can be deleted.
+
+        If an operator forced the shard to continue from another copy, the local data is first saved
+        as a kept copy. Otherwise a majority of the members must be serving, which shows that they
+        have every acknowledged write.
         """
         forced = times_forced(self._view.configuration_version(group))
         if not forced or forced <= self._times_forced(group):
@@ -40,12 +43,16 @@ class Removal:
         try:
             self._copies.keep(self._store, group, f"shard {group} was forced elsewhere")
         except (EngineError, OSError) as error:
-            log.error("the replica of shard %d stays, no copy can be made: %s", group, error)  # noqa: TRY400  # no bug
+            log.error(
+                "the replica of shard %d is not removed, because it cannot be copied first: %s",
+                group,
+                error,
+            )  # noqa: TRY400  # no bug
             return False
         return True
 
     def _times_forced(self, group: GroupId) -> int:
-        """When what is here was written."""
+        """Return how often a group had been forced when its local replica was last written."""
         known = self._host.configuration(group)
         if known is not None:
             return times_forced(known.version)

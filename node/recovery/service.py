@@ -1,7 +1,8 @@
-"""RecoveryService: lists what is left of groups that lost their majority, and lets one copy go on
-alone: the replica here, or one that was set aside.
+"""RecoveryService, which recovers groups that have permanently lost their majority.
 
-Nothing here decides: an operator does, with the answers of all nodes (cluster/ops/recovery.py).
+It lists the remaining copies of each group, and forces one of them to continue as the only voter.
+That can be the local replica or a quarantined copy. The service makes no decisions: an operator
+chooses, based on the responses of all nodes (see cluster/ops/recovery.py).
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
-# A leader that was heard within this may be there: several election timeouts.
+# A leader that made contact within this time, which is several election timeouts, may still be
+# alive.
 HEARD_LATELY_S = 5.0
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -83,13 +85,15 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
     ) -> recovery_service_pb2.DropCopiesResponse:
         await self._refuse_other_cluster(request.cluster_id, context)
         await self._copies.drop(request.copies)
-        log.warning("an operator had copies dropped: %s", " ".join(request.copies))
+        log.warning("an operator has deleted these copies: %s", " ".join(request.copies))
         return recovery_service_pb2.DropCopiesResponse(copies=self._copies.held)
 
     async def surveyed(self) -> recovery_service_pb2.SurveyResponse:
-        """What Survey answers."""
+        """Return the response to Survey: this node's replicas and its quarantined and kept
+        copies.
+        """
         found = await self._copies.look()
-        for each in found.copies:  # what cannot be read does not even say whose it is
+        for each in found.copies:  # An unreadable copy does not even reveal its replica id.
             each.replica_id = each.replica_id or replica_id(self._view.node, 0)
         return recovery_service_pb2.SurveyResponse(
             node_id=self._view.node,
@@ -104,13 +108,17 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
     async def forced(
         self, request: recovery_service_pb2.ForceRequest
     ) -> recovery_service_pb2.ForceResponse:
-        """What Force answers. Raises MailraftError: nothing has changed."""
+        """Force a replica or a copy to become the only voter, and return the response to Force.
+
+        If this raises MailraftError, nothing has changed.
+        """
         replica = self._replicas.get(request.group)
         lost_bodies = 0
         if request.copy or (replica is not None and self._host.status(request.group) is None):
             found, lost_bodies = await self._forced_from_copy(request)
         else:
-            # What is checked is still so when it is done: both are between the same two turns.
+            # The check and the change run between the same two Raft steps, so the check still
+            # holds.
             found = await self._between_turns(lambda: self._forced(request))
         await self._runtime.flushed()
         return recovery_service_pb2.ForceResponse(
@@ -119,11 +127,13 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             lost_bodies=lost_bodies,
         )
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- internals -------------------------------------------------------------------------------
 
     async def _refuse_other_cluster(self, cluster_id: str, context: Context) -> None:
         if cluster_id != self._view.cluster_id:
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this is another cluster")
+            await context.abort(
+                grpc.StatusCode.FAILED_PRECONDITION, "this node belongs to another cluster"
+            )
 
     def _surveyed(self, replica: Replica) -> recovery_service_pb2.SurveyedReplica:
         status = self._host.status(replica.group)
@@ -152,7 +162,7 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         return found
 
     def _stored(self, replica: Replica) -> recovery_service_pb2.SurveyedReplica:
-        """Of one that consensus does not know any more."""
+        """Describe a replica that consensus no longer runs, using only its stored data."""
         try:
             found = survey_of(replica.group, self._store.reach(replica.group))
             found.store_bytes = self._store.approximate_bytes()
@@ -166,7 +176,10 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         return found
 
     def _leader(self, group: GroupId) -> ReplicaId:
-        """0: none was heard lately. A replica that hears nobody does not forget whom it heard."""
+        """Return a group's leader, or 0 if the leader has not made contact recently.
+
+        The time is checked because an isolated replica can still remember its last leader.
+        """
         status = self._host.status(group)
         if status is None:
             return 0
@@ -174,22 +187,24 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         return status.leader if status.leading or heard else 0
 
     def _check(self, request: recovery_service_pb2.ForceRequest) -> None:
-        """Raises why the replica may not be forced."""
+        """Raise a MailraftError with the reason if the local replica cannot be forced as
+        requested.
+        """
         group, replica = request.group, self._replicas.get(request.group)
         if replica is None:
-            raise errors.ShardNotFoundError(f"no replica of shard {group} is here")
+            raise errors.ShardNotFoundError(f"this node has no replica of shard {group}")
         if replica.replica != request.replica_id:
             raise errors.ReplicaNotFoundError(
-                f"the replica of shard {group} here is {replica.replica:#x}"
+                f"the replica of shard {group} on this node has the id {replica.replica:#x}"
             )
         if replica.stopped or self._host.status(group) is None:
-            raise errors.JobConflictError(f"the replica of shard {group} here is stopped")
+            raise errors.JobConflictError(f"the replica of shard {group} on this node is stopped")
         self._check_alone(group)
         _check_successor(replica.replica)
         end = self._host.log_end(group)
         if end != (request.last_term, request.last_index):
             raise errors.JobConflictError(
-                f"the log of shard {group} ends at {end[1]} now, not at {request.last_index}"
+                f"the log of shard {group} now ends at {end[1]}, not at {request.last_index}"
             )
 
     def _forced(self, request: recovery_service_pb2.ForceRequest) -> Configuration:
@@ -200,7 +215,10 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         return self._hosting.force(request.group)
 
     async def _between_turns(self, work: Callable[[], _T]) -> _T:
-        """What work answers or raises: an exception there would be the runtime's."""
+        """Run `work` between two Raft steps, and return its result or raise its error here.
+
+        Otherwise the error would be raised in the runtime's loop.
+        """
         outcome: list[_T | Exception] = []
 
         def guarded() -> None:
@@ -220,10 +238,12 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
     async def _forced_from_copy(
         self, request: recovery_service_pb2.ForceRequest
     ) -> tuple[Configuration, int]:
-        """Also answers how many bodies could not be read."""
+        """Force a group from a copy, and return the new configuration and the count of lost
+        bodies.
+        """
         group = request.group
         if group in self._importing:
-            raise errors.JobConflictError(f"a copy of shard {group} is being brought in already")
+            raise errors.JobConflictError(f"a copy of shard {group} is already being imported")
         self._importing.add(group)
         try:
             imported = await self._import(request)
@@ -239,8 +259,7 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             ) from error
         except (EngineError, OSError) as error:
             raise errors.JobConflictError(
-                f"the copy of {_named(group)} cannot be brought in, and nothing has changed: "
-                f"{error}"
+                f"the copy of {_named(group)} cannot be imported, and nothing has changed: {error}"
             ) from error
         finally:
             self._importing.discard(group)
@@ -252,7 +271,8 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         group, name = request.group, request.copy
         self._check_alone(group)
         if not name:
-            # What was set aside in the live store is read as any other copy is.
+            # A quarantined replica in the live store is first copied, and then read like any other
+            # copy.
             name = await self._between_turns(lambda: self._kept(group))
         was_here = group in self._replicas
         if not was_here:
@@ -282,7 +302,7 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         )
 
     def _kept(self, group: GroupId) -> str:
-        why = f"shard {group}: an operator has it go on with another copy"
+        why = f"shard {group}: an operator forced it to continue from another copy"
         return self._copies.keep(self._store, group, why)
 
     def _check_alone(self, group: GroupId) -> None:
@@ -292,7 +312,7 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
 
 
 def _named(group: GroupId) -> str:
-    """As commands have it."""
+    """Return a shard's name as the command line spells it, such as "meta" or "s3"."""
     return "meta" if group == META_GROUP else f"s{group}"
 
 

@@ -1,1 +1,1 @@
-"""Damage is found before anybody reads it, and fetched again from peers."""
+"""Finds damaged data before a client reads it, and restores it from peers."""

@@ -1,8 +1,9 @@
-"""Checks that a replica stores exactly the bodies that its state refers to: an audit on demand.
+"""An on-demand audit that checks that a replica stores exactly the bodies that it refers to.
 
-All scans are pinned in one turn of the loop. Bodies, their reference counts and those that wait for
-the log lie in the same order, so they are walked side by side; what is stored and in neither is an
-orphan unless it waits to be collected (free_body rows, in another order: looked at last).
+All scans are pinned within one event loop iteration. The bodies, their reference counts and the
+markers of deleted bodies that await log compaction have the same key order, so they are merged in
+one pass. A stored body with neither a count nor a marker is an orphan, unless it is scheduled for
+collection. The free_body rows that record this have another order, so they are checked last.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ from mailraft.node.repair.scrub import Scrub
 
 log = logging.getLogger(__name__)
 
-# One step of reading: what holds the loop for about as long as a pack of a snapshot.
+# One read step blocks the event loop for about as long as one snapshot pack.
 STEP_ROWS, STEP_BYTES = 500, 256 * 1024
 ROWS_PER_S = 100_000
-# A response is sent this often.
+# The interval between progress responses.
 SEND_S = 1.0
-NAMED_MAX = 100  # of each kind
-# Stored bodies that may turn out to be orphans: more are not kept in memory, and the audit fails.
+NAMED_MAX = 100  # The limit on the missing bodies and on the orphans that a response lists.
+# The limit on possible orphans kept in memory. The audit fails if there are more.
 SUSPECTS_MAX = 100_000
 
 _Place = tuple[int, int]
@@ -41,25 +42,26 @@ _COUNTED, _DEAD, _STORED = range(3)
 
 
 class TooManySuspectsError(Exception):
-    """More bodies than SUSPECTS_MAX are in no row that lies in their order."""
+    """More than SUSPECTS_MAX stored bodies have neither a reference count nor a deletion marker."""
 
 
 class BodyAudit:
-    """One audit of one replica, as it is when this is made."""
+    """One audit of the message bodies of one replica, as they are when the object is created."""
 
     def __init__(self, store: Store, group: GroupId) -> None:
-        self._view = view = store.view(group)  # its generation stays while this lives
+        self._view = view = store.view(group)  # Holding the view keeps its generation on disk.
         self.found = audit_service_pb2.AuditBodiesResponse(applied_index=store.applied(group)[0])
         self._counted = view.scan(keys.blob(0, 0), keys.request_bucket(0))
         self._dead = view.scan(*keys.DEAD_BODIES)
         self._free = view.scan(keys.free_body(0), keys.DEAD_BODIES[0])
         self._stored = store.bodies(group)
-        self._idle = 0  # stored, and nothing refers to them
+        self._idle = 0  # The number of stored bodies without references.
         self._suspects: dict[_Place, None] = {}
 
     def steps(self) -> Iterator[tuple[int, int]]:
-        """Do it; yields rows and bytes read since the last time. Raises CorruptionError,
-        TooManySuspectsError.
+        """Run the audit in steps, and yield the rows and bytes read in each step.
+
+        Raises CorruptionError or TooManySuspectsError.
         """
         rows = size_bytes = 0
         for place, together in groupby(self._side_by_side(), key=itemgetter(0)):
@@ -92,7 +94,7 @@ class BodyAudit:
         return heapq.merge(counted, dead, stored, key=itemgetter(0, 1))
 
     def _begin(self) -> None:
-        self._references = -1  # not counted
+        self._references = -1  # -1 means that the body has no reference count.
         self._is_dead = self._is_stored = False
 
     def _take(self, kind: int, value: bytes) -> None:
@@ -116,18 +118,20 @@ class BodyAudit:
                 found.missing.append(_position(place))
         if self._is_stored and self._references < 0 and not self._is_dead:
             if len(self._suspects) == SUSPECTS_MAX:
-                raise TooManySuspectsError(f"more than {SUSPECTS_MAX} bodies are not counted")
+                raise TooManySuspectsError(
+                    f"more than {SUSPECTS_MAX} bodies have no reference count"
+                )
             self._suspects[place] = None
         self._begin()
 
 
 class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
-    """Audits, throttled."""
+    """Implements the AuditService RPCs, which run throttled body audits and control the scrub."""
 
     def __init__(
         self, store: Store, scrub: Scrub, repairs: Repairs, late_ms: Callable[[], float]
     ) -> None:
-        """late_ms: how late the event loop runs."""
+        """Create the service. `lag_ms` returns the current event loop lag, for throttling."""
         self._store, self._scrub, self._repairs, self._late_ms = store, scrub, repairs, late_ms
         self._busy = False
 
@@ -137,7 +141,9 @@ class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
         context: grpc.aio.ServicerContext,  # type: ignore[type-arg]
     ) -> AsyncIterator[audit_service_pb2.AuditBodiesResponse]:
         if self._busy:
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "another audit runs here")
+            await context.abort(
+                grpc.StatusCode.RESOURCE_EXHAUSTED, "another audit is running on this node"
+            )
         self._busy = True
         try:
             async for response in self._audit(request.group):
@@ -145,7 +151,7 @@ class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
         except UnknownGroupError as error:
             await context.abort(grpc.StatusCode.NOT_FOUND, str(error))
         except CorruptionError as error:
-            log.error("the audit of shard %d ends: %s", request.group, error)  # noqa: TRY400
+            log.error("the audit of shard %d failed: %s", request.group, error)  # noqa: TRY400
             await context.abort(grpc.StatusCode.DATA_LOSS, str(error))
         except TooManySuspectsError as error:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, str(error))

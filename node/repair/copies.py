@@ -1,7 +1,7 @@
-"""The copies of shards that lie in a node's folder beside its replicas, and what is in them.
+"""Manages the quarantined and kept copies of shards in a node's data directory.
 
-Stores that were set aside (engine/files/quarantine.py), read by a process of its own
-(copy_reader.py).
+The copies are whole stores (see engine/files/quarantine.py). A separate process reads them (see
+copy_reader.py).
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from mailraft.node.repair import copy_reader
 
 log = logging.getLogger(__name__)
 
-# Who asks what is there gets an answer within this; what takes longer is named as pending.
+# A survey responds within this time. A store that takes longer to read is reported as pending.
 ANSWER_S = 3.0
-# A disk that has not given all of a store's figures by then gives none.
+# A store that cannot be surveyed within this time counts as unreadable.
 SURVEY_S_MAX = 120.0
-# Between two frames of a copy.
+# The longest wait between two frames of a copy.
 SILENCE_S_MAX = 60.0
 END_S_MAX = 2.0
 
@@ -37,30 +37,36 @@ _Position = tuple[ReplicaId, int, int]
 
 
 class UnreadableCopyError(Exception):
-    """A copy, or what has to be whole of it, cannot be read."""
+    """A kept copy of a shard cannot be read, or a part of it that must be intact is damaged."""
 
 
 @dataclass(slots=True)
 class Found:
-    """Copies that were read, and stores that could not be."""
+    """The result of a survey: the copies that were read, and the stores that could not be read."""
 
     copies: list[pb.SurveyedReplica] = field(default_factory=list)
     unread: list[pb.UnreadCopies] = field(default_factory=list)
 
 
 class Copies:
-    """Of one node. What was set aside never changes: it is looked at once."""
+    """The quarantined and kept stores of one node. They never change, so each is surveyed once."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._looks: dict[tuple[str, int], asyncio.Task[list[pb.SurveyedReplica]]] = {}
-        self._one = asyncio.Semaphore(1)  # they share a disk
-        self._held: dict[GroupId, _Position] = {}  # what the newest one has
-        self._newest = ""  # that this process had to stay
-        self.held: Sequence[str] = quarantine.held(folder)  # until an operator says so
+        self._one = asyncio.Semaphore(1)  # The stores share a disk, so only one is read at a time.
+        # The position of each replica in the newest kept copy.
+        self._held: dict[GroupId, _Position] = {}
+        self._newest = ""  # The name of the newest copy that this process has kept.
+        # The copies that stay until an operator discards them.
+        self.held: Sequence[str] = quarantine.held(folder)
 
     async def look(self, within_s: float = ANSWER_S) -> Found:
-        """What is there now. A store that takes longer is read on, for who asks again."""
+        """Survey the quarantined and kept stores, waiting at most `within_s` seconds.
+
+        A store that takes longer is reported as pending, and is read in the background for a later
+        call.
+        """
         there = {_identity(each): each for each in quarantine.aside(self._folder)}
         self.held = quarantine.held(self._folder)
         for gone in set(self._looks) - set(there):
@@ -74,52 +80,65 @@ class Copies:
         for key, each in there.items():
             look = self._looks.get(key)
             if look is None or not look.done():
-                reason = "it is still being read: ask again"
+                reason = "it is still being read; try again later"
                 found.unread.append(pb.UnreadCopies(copy=each.name, reason=reason, pending=True))
                 continue
             try:
                 found.copies += look.result()
             except UnreadableCopyError as error:
-                self._looks.pop(key, None)  # a disk may have a better day
+                # The error may be transient, so the next survey retries.
+                self._looks.pop(key, None)
                 found.unread.append(pb.UnreadCopies(copy=each.name, reason=str(error)))
         return found
 
     async def frames(
         self, name: str, group: GroupId, last_index: int
     ) -> AsyncGenerator[tuple[int, bytes], None]:
-        """What copy_reader sends of a copy. Raises UnreadableCopyError."""
+        """Yield the frames in which copy_reader sends a group's copy.
+
+        Raises UnreadableCopyError.
+        """
         there = {each.name: each for each in quarantine.aside(self._folder)}
         if name not in there:
-            raise UnreadableCopyError(f"there is no {name} in the folder of this node")
+            raise UnreadableCopyError(f"the data directory of this node has no copy named {name}")
         database = there[name].database
         async with aclosing(_read(database, str(group), str(last_index))) as read:
             async for frame in read:
                 yield frame
 
     def keep(self, store: Store, group: GroupId, why: str) -> str:
-        """Before the replica of a group is given up: have what this store holds stay, unless the
-        newest copy that this made has all of it. Answers its name. Raises DiskError, OSError.
+        """Keep a copy of the store before a group's replica is discarded, and return its name.
+
+        The newest copy is reused if this process made it and the replica has not changed since.
+        Raises DiskError or OSError.
         """
         if self._held.get(group) != _position(store, group) or self._newest not in self.held:
             self._newest = quarantine.add_copy(self._folder, why, store.copy_to)
             self._held = {each: _position(store, each) for each, _ in store.groups()}
             self.held = quarantine.held(self._folder)
-            log.warning("%s: what was stored here is kept in %s", why, self._folder / self._newest)
+            log.warning(
+                "%s: a copy of the data on this node is kept in %s",
+                why,
+                self._folder / self._newest,
+            )
         return self._newest
 
     def keep_quarantine(self, why: str) -> None:
-        """What is in it may be nowhere else. Raises OSError."""
+        """Keep the quarantined store until an operator discards it, as its data may be unique.
+
+        Raises OSError.
+        """
         name = quarantine.keep(self._folder)
         self.held = quarantine.held(self._folder)
-        log.warning("%s: what was set aside before is kept in %s", why, self._folder / name)
+        log.warning("%s: the quarantined data is kept in %s", why, self._folder / name)
 
     async def drop(self, names: Iterable[str]) -> None:
-        """An operator said so. Raises OSError."""
+        """Delete the named kept copies at an operator's request. Raises OSError."""
         await asyncio.to_thread(quarantine.drop_held, self._folder, list(names))
         self.held = quarantine.held(self._folder)
 
     async def close(self) -> None:
-        """Read no further."""
+        """Cancel the surveys that are in progress."""
         looks = list(self._looks.values())
         for look in looks:
             look.cancel()
@@ -144,13 +163,13 @@ class Copies:
 
 
 def _position(store: Store, group: GroupId) -> _Position:
-    """As long as this is the same, so is what is stored of the replica."""
+    """Return a replica's id, last log index and applied index, which identify its contents."""
     replica = dict(store.groups())[group]
     return replica, store.log_range(group)[1], store.applied(group)[0]
 
 
 def _identity(each: Aside) -> tuple[str, int]:
-    """Another quarantine may come to lie where one was."""
+    """Return a key that distinguishes a store from a later one with the same name."""
     return each.name, each.database.stat().st_ino
 
 
@@ -159,10 +178,15 @@ def _size_bytes(database: Path) -> int:
 
 
 async def _read(database: Path, *which: str) -> AsyncGenerator[tuple[int, bytes], None]:
-    """Raises UnreadableCopyError. The process ends with this, however it ends."""
+    """Run copy_reader on a store, and yield its frames.
+
+    Raises UnreadableCopyError.
+
+    The child process is killed when the generator ends, for any reason.
+    """
     command = (sys.executable, "-P", "-m", copy_reader.__name__, str(database), *which)
-    # Not through the loop: uvloop forks, and a child that has gRPC's state may crash before it is
-    # another program. This does not, and returns at once.
+    # The event loop is not used to spawn the process: uvloop forks, and a child that inherits
+    # gRPC's state may crash before it calls exec. Popen avoids this and returns immediately.
     process = subprocess.Popen(  # noqa: ASYNC220
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
     )
@@ -182,12 +206,15 @@ async def _read(database: Path, *which: str) -> AsyncGenerator[tuple[int, bytes]
             yield kind, data
     except asyncio.IncompleteReadError:
         raise UnreadableCopyError(
-            f"the process that read {database} ended before it was done; see the node's log"
+            f"the process that was reading {database} exited prematurely; see the node's log"
         ) from None
     except TimeoutError:
-        raise UnreadableCopyError(f"{database} gave nothing for {SILENCE_S_MAX:.0f} s") from None
+        raise UnreadableCopyError(
+            f"reading {database} made no progress for {SILENCE_S_MAX:.0f} s"
+        ) from None
     finally:
         pipe.close()
         process.kill()
-        with suppress(subprocess.TimeoutExpired):  # a broken disk may hold it
+        # A failing disk may keep the process from exiting.
+        with suppress(subprocess.TimeoutExpired):
             await asyncio.to_thread(process.wait, END_S_MAX)

@@ -1,12 +1,15 @@
-"""A process of its own that reads a store which was set aside (`python -m` this module).
+"""A helper process that reads a quarantined or kept store.
 
-RocksDB holds the interpreter while it reads, and a disk that fails may take its time or worse: none
-of that must hold the node, whose other shards go on. What is read goes to stdout, in frames.
+Run it with `python -m`.
 
-    DATABASE                   lists the copies in it: SURVEYED
-    DATABASE GROUP LAST_INDEX  sends one: APPLIED, PACK ..., END, ENTRY ..., DONE
+RocksDB holds the GIL while it reads, and a failing disk can be slow or hang. A separate process
+keeps this from blocking the node's other shards. The output is a sequence of frames on stdout, and
+depends on the arguments:
 
-FAILED comes instead of any frame, and is the last.
+- `DATABASE` lists the replicas in the store, in one SURVEYED frame.
+- `DATABASE GROUP LAST_INDEX` sends one replica: APPLIED, PACK..., END, ENTRY..., DONE.
+
+A FAILED frame can replace any frame, and ends the output.
 """
 
 from __future__ import annotations
@@ -26,15 +29,16 @@ from mailraft.node.engine.files.reach import Reach
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
 
-HEAD: Final = struct.Struct("<BI")  # what it is, and how many bytes follow
-# SurveyResponse, SnapshotOffer, SnapshotPack, SnapshotEnd, LogEntry; a number; text.
+HEAD: Final = struct.Struct("<BI")  # The kind of the frame, and the length of its payload.
+# The payloads are, in order: SurveyResponse, SnapshotOffer, SnapshotPack, SnapshotEnd, LogEntry,
+# the number of lost bodies, and an error message.
 SURVEYED, APPLIED, PACK, END, ENTRY, DONE, FAILED = range(7)
 
 Write = Callable[[int, bytes], None]
 
 
 def survey_of(group: GroupId, found: Reach) -> recovery_service_pb2.SurveyedReplica:
-    """A replica as Survey answers it, of a store that runs or does not."""
+    """Convert the extent of a stopped or kept replica to its form in a Survey response."""
     return recovery_service_pb2.SurveyedReplica(
         group=group,
         replica_id=found.replica,
@@ -53,7 +57,7 @@ def survey_of(group: GroupId, found: Reach) -> recovery_service_pb2.SurveyedRepl
 
 
 def survey(store: KeptStore, write: Write) -> None:
-    """One group that cannot be read hides no other."""
+    """Write a SURVEYED frame that lists every replica in a store, including unreadable ones."""
     response = recovery_service_pb2.SurveyResponse()
     for group in store.groups():
         try:
@@ -64,7 +68,7 @@ def survey(store: KeptStore, write: Write) -> None:
 
 
 def send(store: KeptStore, group: GroupId, last_index: int, write: Write) -> None:
-    """All that was applied, and the log behind it."""
+    """Write a replica's applied state, followed by its log entries up to `last_index`."""
     found, source = store.reach(group), store.source(group)
     applied = source.applied
     offer = snapshot_pb2.SnapshotOffer(

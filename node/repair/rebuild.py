@@ -1,8 +1,9 @@
-"""A store with a damaged file is moved aside as a whole, and its node filled again by the peers.
+"""Quarantines a whole store that has a damaged file, so that it is rebuilt from the peers.
 
-RocksDB keeps rows of all groups in one file, and takes no writes any more once a compaction has met
-a damaged one: so the store as a whole is given up, by ending the process. The next start begins on
-an empty one, with replicas that know that they have lived (consensus/amnesia.py).
+RocksDB mixes the rows of all groups in one file, and rejects all writes once a compaction has read
+a damaged file. The whole store is therefore abandoned by exiting the process. The next start
+creates an empty store whose replicas are marked as having lost their data (see
+consensus/rejoin.py).
 """
 
 from __future__ import annotations
@@ -24,10 +25,12 @@ _STORE = (WATERMARK_FILE, SCRUB_FILE, DATABASE_FOLDER)
 
 
 def open_store(folder: Path, view: ClusterView, options: StoreOptions) -> Store:
-    """Open a node's folder; one whose store is damaged is set aside first, if peers have it too.
+    """Open a node's store.
 
-    Raises as Store.open; the errors of a damaged one where nobody else has what is in it, or
-    another is set aside already.
+    If it is damaged and peers have its data, quarantine it first.
+
+    Raises the same errors as `Store.open`. The error of a damaged store is raised if no peers have
+    its data, or if another store is already in quarantine.
     """
     quarantine.clear(folder)
     reason, damage = quarantine.marked(folder), None
@@ -37,12 +40,14 @@ def open_store(folder: Path, view: ClusterView, options: StoreOptions) -> Store:
         except (CorruptionError, LostWritesError) as error:
             reason, damage = str(error), error
     if not has_peers(view):
-        raise damage or CorruptionError(f"{folder} is damaged, and nobody else has it: {reason}")
+        raise damage or CorruptionError(
+            f"{folder} is damaged, and no other node has its data: {reason}"
+        )
     quarantine.mark(folder, reason)
     quarantine.set_aside(folder, _STORE)
     log.critical(
-        "the store of this node is damaged (%s): it is set aside in %s, and all replicas are "
-        "fetched from their peers",
+        "the store of this node is damaged (%s): it is quarantined in %s, and all replicas "
+        "will be rebuilt from their peers",
         reason,
         folder / quarantine.QUARANTINE_FOLDER,
     )
@@ -50,41 +55,52 @@ def open_store(folder: Path, view: ClusterView, options: StoreOptions) -> Store:
 
 
 def has_peers(view: ClusterView) -> bool:
-    """Whether of every group here a majority of the voters is elsewhere: it has all that counts."""
+    """Return whether every local group has a majority of its voters on other nodes.
+
+    If so, the other nodes have every committed entry.
+    """
     return all(has_others(configuration) for _, configuration in view.groups())
 
 
 def has_others(configuration: Configuration) -> bool:
-    """Whether without one of them the voters are a majority still."""
+    """Return whether a group's voters still form a majority when one of them is missing."""
     voters = len(configuration.voters)
     return voters - 1 > voters // 2
 
 
 class FileDamage:
-    """What to do once a file of the store is found damaged, while the node runs."""
+    """Handles the discovery of a damaged store file while the node is running."""
 
     def __init__(
         self, folder: Path, view: ClusterView, give_up: Callable[[FileDamagedError], None]
     ) -> None:
-        """give_up: end this process; the next start finds the mark."""
+        """Create the handler.
+
+        `abort` ends this process, whose next start finds the damage marker.
+        """
         self._folder, self._view, self._give_up = folder, view, give_up
         self.reason = ""
 
     def found(self, error: FileDamagedError) -> None:
-        """Raises nothing: the error that met the damage is on its way already."""
+        """Record file damage, and abort the node if its peers can rebuild it.
+
+        This method never raises, because the operation that found the damage raises its own error.
+        """
         if self.reason:
             return
         self.reason = str(error)
         if not has_peers(self._view):
             log.critical(
-                "a file of this node's store is damaged, and nobody else has what is in it: %s. "
-                "What can be read is served",
+                "a file of this node's store is damaged, and no other node has its data: "
+                "%s. The node continues to serve the data that is readable",
                 error,
             )
             return
-        log.critical("a file of this node's store is damaged: %s. The process ends", error)
+        log.critical("a file of this node's store is damaged: %s. The process will exit", error)
         try:
             quarantine.mark(self._folder, str(error))
         except OSError:
-            log.exception("the next start has to find the damage itself")
+            log.exception(
+                "cannot mark the store as damaged; the next start must detect the damage itself"
+            )
         self._give_up(error)

@@ -1,8 +1,9 @@
-"""Repairs damaged replicas: each begins again empty and is filled by its peers, one at a time.
+"""Repairs damaged replicas one at a time, by recreating each one empty and letting it catch up.
 
-It begins as one that may have forgotten what it promised: it neither votes nor counts until it
-holds what its leader held when asked (consensus/amnesia.py, proven for lost disks), and gets there
-by log or snapshot as any follower. What it had is kept until then.
+A recreated replica is rejoining: it neither votes nor counts towards a quorum until it has
+everything that its leader had when it was queried (see the proof in consensus/rejoin.py). It
+catches up from the log or a snapshot, like any follower. Its old data stays in quarantine until
+then.
 """
 
 from __future__ import annotations
@@ -26,21 +27,22 @@ from mailraft.node.runtime.loop import Runtime
 log = logging.getLogger(__name__)
 
 LOOK_S = 1.0
-# Looks in a row that find all replicas whole: one that catches up may seem so for a moment.
+# This many consecutive checks must find all replicas complete, because one that is still catching
+# up can briefly appear so.
 WHOLE_LOOKS = 3
 
 
 @dataclass(slots=True)
 class RepairFigures:
-    """Of this process."""
+    """The repair counters of this process."""
 
-    damaged: int = 0  # replicas that were set aside
+    damaged: int = 0  # The replicas that were quarantined.
     begun: int = 0
-    completed: int = 0  # what was kept aside is whole again
+    completed: int = 0  # The repairs after which all quarantined data was restored.
 
 
 class Repairs:
-    """One a node. `run` until cancelled."""
+    """Quarantines and rebuilds the damaged replicas of a node, until `run` is cancelled."""
 
     def __init__(
         self,
@@ -58,8 +60,8 @@ class Repairs:
         self._whole = 0
         self._soon: dict[GroupId, str] = {}
         self.figures = RepairFigures()
-        self._alone = ""  # the shard that was found damaged last and that nobody else has
-        # Why something is kept aside; empty: nothing is.
+        self._alone = ""  # Describes the last damaged shard that has no majority on other nodes.
+        # The reason for the current quarantine, or "" if there is none.
         self.kept = quarantine.kept(folder) or ""
 
     async def run(self) -> None:
@@ -68,44 +70,47 @@ class Repairs:
             await self.turn()
 
     async def damaged(self, group: GroupId, why: str) -> None:
-        """A replica here is damaged: it serves nothing any more, and is fetched again."""
+        """Quarantine a damaged local replica, so that it stops serving and is rebuilt.
+
+        A replica whose group has no majority without it is only reported.
+        """
         own, configuration = self._replicas.get(group), dict(self._view.groups()).get(group)
         if own is None or configuration is None or self._store.is_set_aside(group):
             return
         if not has_others(configuration):
             self._alone = f"shard {group}: {why}"
-            log.critical("shard %d is damaged, and nobody else has what is in it: %s", group, why)
+            log.critical("shard %d is damaged, and no other node has its data: %s", group, why)
             return
         self.figures.damaged += 1
         await self._hosting.set_aside(own, why)
 
     def soon(self, group: GroupId, why: str) -> None:
-        """As `damaged`, for callers that cannot wait: it is done in the next turn."""
+        """Schedule a damaged replica for quarantine in the next round, without waiting for it."""
         self._soon.setdefault(group, why)
 
     @property
     def damage(self) -> str:
-        """What is damaged here and nobody else has; empty: none was found."""
+        """A description of local damage that no peer can repair, or "" if none was found."""
         return self._files.reason or self._alone
 
     def waiting(self) -> list[GroupId]:
-        """Groups whose replica here is set aside."""
+        """Return the groups whose local replica is quarantined and waits to be rebuilt."""
         held = {group for group, _ in self._store.groups()}
         return [each for each in self._replicas if each in held and self._store.is_set_aside(each)]
 
     def fetching(self) -> list[GroupId]:
-        """Groups whose replica here is fetched again, and does not vote yet."""
+        """Return the groups whose local replica is being rebuilt and does not vote yet."""
         return [group for group, _ in self._store.groups() if self._store.is_lost(group)]
 
     def is_fetching(self, group: GroupId) -> bool:
-        """Whether the replica of this group is one of them."""
+        """Return whether the local replica of a group is being rebuilt from its peers."""
         try:
             return self._store.is_lost(group)
         except UnknownGroupError:
             return False
 
     async def turn(self) -> None:
-        """Begin the next repair, or end the one that is under way."""
+        """Start the next repair, or finish the one in progress if it is complete."""
         while self._soon:
             await self.damaged(*self._soon.popitem())
         waiting = self.waiting()
@@ -113,19 +118,22 @@ class Repairs:
             self._whole = 0 if self._is_missing_any() else self._whole + 1
             if self._whole >= WHOLE_LOOKS:
                 await self._end()
-            # One that was damaged while it was filled again: what it had before is aside already.
+            # Only a replica that was damaged again during its rebuild can restart now, because its
+            # earlier data is already in quarantine.
             waiting = [each for each in waiting if self._store.is_lost(each)]
         if waiting:
             await self._begin(waiting[0])
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- internals -------------------------------------------------------------------------------
 
     def _is_missing_any(self) -> bool:
-        """Whether a replica here does not know, or has not applied, what its leader had."""
+        """Return whether any local replica is still rejoining, has no leader or lags in
+        applying.
+        """
         for group, _ in self._store.groups():
             replica, status = self._replicas.get(group), self._host.status(group)
             if self._store.is_set_aside(group) and not self._store.is_lost(group):
-                continue  # the next to be fetched, with a copy of its own
+                continue  # This replica is rebuilt later, with a quarantine of its own.
             if replica is None or status is None or self._store.is_lost(group):
                 return True
             if not status.leader or replica.applied_index < status.commit_index:
@@ -133,12 +141,14 @@ class Repairs:
         return False
 
     async def _end(self) -> None:
-        """All replicas here are whole. What was set aside goes, unless it may be the only copy of
-        something: of a shard that was forced, or that others have and do not serve.
+        """Finish a repair after all local replicas are complete, and delete the quarantined store.
+
+        The store is not deleted while it may be the only copy of some data. That is the case for a
+        shard that was forced since, or that has moved to other nodes which do not serve it.
         """
         found = await self._copies_aside()
         if found is None:
-            return  # look again
+            return  # The next round checks again.
         held = {group for group, _ in self._store.groups()}
         served = [self._digests.is_served(e.group) for e in found if e.group not in held]
         if not all(served):
@@ -146,46 +156,57 @@ class Repairs:
         forced = [each.group for each in found if self._was_forced(each)]
         if forced:
             named = " ".join(map(str, forced))
-            self.copies.keep_quarantine(f"shards {named} were forced since")
+            self.copies.keep_quarantine(f"shards {named} were forced after the damage")
         else:
             await asyncio.to_thread(quarantine.drop, self._folder)
-            log.warning("all is fetched again that was damaged here (%s)", self.kept)
+            log.warning(
+                "all damaged data on this node has been restored from its peers (%s)", self.kept
+            )
         self.kept, self._whole = "", 0
         self.figures.completed += 1
 
     async def _copies_aside(self) -> list[pb.SurveyedReplica] | None:
-        """What is in the quarantine; None: it is not known yet."""
+        """Return the replicas in the quarantined store, or None if it is still being read."""
         name, found = quarantine.QUARANTINE_FOLDER, await self.copies.look()
         unread = [each for each in found.unread if each.copy == name]
         if any(each.pending for each in unread):
             return None
-        if unread:  # it may have been of any
+        if unread:  # An unreadable store may have contained any group.
             return [pb.SurveyedReplica(group=group) for group, _ in self._store.groups()]
         return [each for each in found.copies if each.copy == name]
 
     def _was_forced(self, copy: pb.SurveyedReplica) -> bool:
-        """Since the copy was set aside: then more may be in it than anywhere else."""
+        """Return whether a copy's group was forced after the copy was quarantined.
+
+        If it was, the copy may contain data that exists nowhere else.
+        """
         known = self._host.configuration(copy.group)
         version = known.version if known is not None else 0
         version = max(version, self._view.configuration_version(copy.group))
         return times_forced(version) > times_forced(copy.configuration.version)
 
     def _others_serve(self, group: GroupId, configuration: Configuration) -> bool:
-        """Whether they said so, when they were asked last: a majority of the voters."""
+        """Return whether a majority of a group's voters were serving on other nodes when last
+        queried.
+        """
         serving = self._digests.others_serving(group) & set(configuration.voters)
         return len(serving) > len(configuration.voters) // 2
 
     async def _begin(self, group: GroupId) -> None:
         configuration = dict(self._view.groups()).get(group)
         if configuration is None:
-            return  # moved away: the map will have it removed
+            return  # The replica was moved away, and the cluster map will cause its removal.
         if self._others_serve(group, configuration):
-            await self._digests.turn()  # what they said last may be true no more
+            await self._digests.turn()  # The last responses may be stale.
         if not self._others_serve(group, configuration):
-            log.info("the replica of shard %d waits until a majority of the others is well", group)
+            log.info(
+                "the repair of shard %d is waiting until a majority of the other replicas is "
+                "healthy",
+                group,
+            )
             return
         if not self.kept:
-            why = f"shard {group}: its replica here was damaged"
+            why = f"shard {group}: its replica on this node was damaged"
             quarantine.keep_copy(self._folder, why, self._store.copy_to)
             self.kept = why
         self.figures.begun += 1

@@ -1,11 +1,11 @@
-"""The scrub: reads everything that is stored here, slowly, to find damage before a reader does.
+"""The scrub, which slowly reads all stored data to find damage before a client does.
 
-A pass looks at every file past RocksDB and its caches (engine/files/scrub_files.py), then at every
-row of every replica: entries of the log and bodies against their own checksums, state by the
-checksums of its blocks. Whether the state is that of the peers is compared all the time
-(peers/digests.py).
+A pass first checks every file directly, bypassing RocksDB and its caches (see
+engine/files/scrub_files.py). It then reads every row of every replica. Log entries and bodies are
+verified with their own checksums, and state rows with RocksDB's block checksums. The comparison of
+the state with that of the peers runs separately and continuously (see peers/digests.py).
 
-Where a pass stands is kept in the folder: a restart goes on there.
+The progress of a pass is saved in the data directory, so that it resumes after a restart.
 """
 
 from __future__ import annotations
@@ -37,12 +37,13 @@ log = logging.getLogger(__name__)
 
 BYTES_PER_S = 8 * 1024 * 1024
 ROWS_PER_S = 50_000
-# A pass begins so long after the one before it began; the first one soon after a start.
+# The interval between the starts of two passes, and the delay of the first pass after startup.
 EVERY_S = 24 * 3600.0
 FIRST_S = 60.0
-# What is read in one go: an iterator keeps what it was made on, so none lives for long.
+# The limits of one read step. An iterator pins the files that it reads, so each one is short-lived.
 STEP_BYTES, STEP_ROWS = 256 * 1024, 500
-# What looks wrong is looked at once more after this: it may have been read while it was written.
+# A file that fails its check is checked again after this delay, because it may have been read
+# during a write.
 AGAIN_S = 1.0
 SAVE_EVERY_S = 60.0
 
@@ -51,20 +52,24 @@ Wrong = Callable[[GroupId, str], Awaitable[None]]
 
 @dataclass(slots=True)
 class ScrubState:
-    """How the scrub stands; kept over restarts. Times are milliseconds since the Unix epoch."""
+    """The progress and history of the scrub, saved across restarts.
+
+    Times are milliseconds since the Unix epoch. The field names are JSON keys on disk.
+    """
 
     begun_ms: int = 0
-    completed_ms: int = 0  # the last whole pass; 0: none yet
-    completed_bytes: int = 0  # that it read
-    read_bytes: int = 0  # by the pass under way
-    passes: int = 0  # that ended
-    errors: int = 0  # found ever since the folder was made
-    group: int = -1  # the pass has looked at the groups below this; -1: at files still
+    completed_ms: int = 0  # The end of the last complete pass, or 0 if there was none.
+    completed_bytes: int = 0  # The bytes read by the last complete pass.
+    read_bytes: int = 0  # The bytes read by the pass in progress.
+    passes: int = 0  # The number of completed passes.
+    errors: int = 0  # The errors found since the data directory was created.
+    # The pass has checked all groups below this one; -1 means that it has not finished the files.
+    group: int = -1
     files: dict[str, Seen] = field(default_factory=dict)
 
 
 class Scrub:
-    """One a node. `run` until cancelled."""
+    """Runs the periodic and on-demand scrub passes of a node, until `run` is cancelled."""
 
     def __init__(
         self,
@@ -78,9 +83,11 @@ class Scrub:
         stopped: Callable[[], list[GroupId]],
         written_again: Mapping[Path, Callable[[], None]],
     ) -> None:
-        """bytes_per_s: 0: it does not run by itself. late_ms: how late the event loop runs.
-        stopped: replicas that stopped themselves, which are looked through at once. written_again:
-        files besides the store's, and what writes them again from memory.
+        """Create the scrubber, and load its saved progress.
+
+        A `bytes_per_s` of 0 disables automatic passes. `lag_ms` returns the event loop lag.
+        `stopped` returns the groups whose replicas have stopped, which are checked immediately.
+        `rewriters` maps additional files to check to the functions that rewrite them from memory.
         """
         self._folder, self._store = folder, store
         self._by_itself = bytes_per_s > 0
@@ -94,7 +101,7 @@ class Scrub:
         self.state = load(folder / SCRUB_FILE)
 
     def begin(self) -> None:
-        """Begin a pass now, unless one is under way."""
+        """Request a scrub pass now, unless one is already in progress."""
         if not self.running:
             self._wanted.set()
 
@@ -114,7 +121,7 @@ class Scrub:
                 await self.run_pass()
 
     async def run_pass(self) -> None:
-        """One pass, or the rest of one that was cut off."""
+        """Run one scrub pass, or resume one that was interrupted."""
         state = self.state
         self.running = True
         try:
@@ -132,7 +139,7 @@ class Scrub:
             self._save(now=True)
             log.info("scrubbed %d MiB", state.completed_bytes >> 20)
         except StoreClosedError:
-            return  # the node stops
+            return  # The node is shutting down.
         finally:
             self.running = False
 
@@ -166,20 +173,24 @@ class Scrub:
         self.state.errors += 1
         self._save(now=True)
         if path in self._written_again:
-            log.error("%s: %s. It is written again", path, wrong)
+            log.error("%s: %s. The file will be rewritten", path, wrong)
             self._written_again[path]()
         elif path.name.startswith(UNREAD):
-            log.error("%s: %s. Nothing reads it, and nothing is lost", path, wrong)
+            log.error("%s: %s. The file is never read, so no data is lost", path, wrong)
             self.state.files.pop(path.name, None)
         elif path.parent == self._folder:
-            log.error("%s: %s. The other mark counts; the next one is written over it", path, wrong)
+            log.error(
+                "%s: %s. The other slot is used, and the next write replaces the damaged one",
+                path,
+                wrong,
+            )
         else:
             self._file_damaged(FileDamagedError(f"{path}: {wrong}"))
 
     # ---- rows ------------------------------------------------------------------------------------
 
     async def look_through(self, group: GroupId) -> None:
-        """All rows of one replica. Ends at the first that is damaged, and reports it."""
+        """Verify all rows of one replica, and stop at the first damaged row to report it."""
         try:
             if self._store.is_set_aside(group):
                 return
@@ -187,15 +198,17 @@ class Scrub:
                 self.state.read_bytes += size_bytes
                 await self._throttle.spent(size_bytes, rows, ROWS_PER_S)
         except FileDamagedError:
-            self.state.errors += 1  # reported where it was met
+            self.state.errors += 1  # The store has already reported the damaged file.
         except (LogCorruptError, CorruptionError, bodies.BodyCorruptError) as error:
             self.state.errors += 1
-            await self._replica_damaged(group, f"its scrub found damage: {error}")
+            await self._replica_damaged(group, f"the scrub found damage: {error}")
         except UnknownGroupError:
-            return  # moved away meanwhile
+            return  # The replica was moved away in the meantime.
 
     async def _rows(self, group: GroupId) -> AsyncIterator[tuple[int, int]]:
-        """Yields rows and bytes read since the last time; others have their turn in between."""
+        """Verify a replica's log, bodies and state in steps, yielding the rows and bytes of
+        each.
+        """
         for step in self._log(group):
             yield step
         for read in (self._bodies, self._state):
@@ -230,8 +243,10 @@ class Scrub:
         return _step((key, len(key) + len(value)) for key, value in rows)
 
     async def _look_at_stopped(self) -> None:
-        """A replica that stopped itself may have met damage: it is looked through, once. Also in
-        the middle of a pass, which may take hours: nobody fetches it again before that.
+        """Verify each newly stopped replica once, because damage may have stopped it.
+
+        This also runs during a pass, which can take hours, because such a replica is not rebuilt
+        until its damage is found.
         """
         stopped = self._stopped()
         self._looked_through &= set(stopped)
@@ -240,14 +255,14 @@ class Scrub:
                 self._looked_through.add(group)
                 await self.look_through(group)
 
-    # ---- keeping ---------------------------------------------------------------------------------
+    # ---- scheduling and saving -------------------------------------------------------------------
 
     def _is_due(self) -> bool:
         begun_s_ago = (_wall_ms() - self.state.begun_ms) / 1000
         return self.state.group >= 0 or not 0 <= begun_s_ago < EVERY_S
 
     def _save(self, *, now: bool = False) -> None:
-        """Not synced: what is lost of it is only looked at again."""
+        """Save the scrub's progress without fsync; losing it only repeats some checks."""
         if not now and time.monotonic() - self._saved_s < SAVE_EVERY_S:
             return
         self._saved_s = time.monotonic()
@@ -257,11 +272,14 @@ class Scrub:
             fresh.write_text(f"{text}\n{_checksum(text)}\n", encoding="ascii")
             fresh.replace(self._folder / SCRUB_FILE)
         except OSError as error:
-            log.warning("where the scrub stands cannot be kept: %s", error.strerror)
+            log.warning("cannot save the progress of the scrub: %s", error.strerror)
 
 
 def _step(read: Iterator[tuple[bytes, int]]) -> tuple[int, int, bytes]:
-    """Takes keys and sizes up to a step; rows, bytes, and the last key: none once all was read."""
+    """Consume one step of (key, size) pairs, and return the row count, byte count and last key.
+
+    The key is empty if the input is exhausted.
+    """
     rows = size_bytes = 0
     for key, row_bytes in read:
         rows, size_bytes = rows + 1, size_bytes + row_bytes
@@ -271,7 +289,7 @@ def _step(read: Iterator[tuple[bytes, int]]) -> tuple[int, int, bytes]:
 
 
 def load(path: Path) -> ScrubState:
-    """What was kept; a new state where there is none, or it is damaged itself."""
+    """Load the saved scrub state, or return a new one if the file is missing or damaged."""
     try:
         text, checksum = path.read_text("ascii").splitlines()
         if checksum != _checksum(text):
@@ -282,7 +300,7 @@ def load(path: Path) -> ScrubState:
     except FileNotFoundError:
         return ScrubState()
     except (OSError, ValueError, TypeError, AttributeError) as error:
-        log.warning("%s is not used, the scrub begins anew: %s", path, error)
+        log.warning("ignoring %s, so the scrub starts from the beginning: %s", path, error)
         return ScrubState()
     return state
 

@@ -1,11 +1,12 @@
-"""Proposes the upkeep that is due in the shards that this node leads.
+"""Proposes the scheduled maintenance tasks of the shards that this node leads.
 
-Removed are the rest of what was deleted, expunged mail whose time is over, what retention lets go,
-old changes, and bodies that nothing refers to (mailstore/upkeep/chores.py).
+The tasks remove the remaining rows of deleted accounts and mailboxes, expunged messages whose
+undelete window has ended, messages past their retention time, old change records, and unreferenced
+bodies.
 
-Lazily: a few bounded steps a turn, one after the other in a shard, so that mail never waits behind
-more than one of them. A step that is lost, or proposed twice, or by a leader that is none any more,
-does no harm: what is due stays due until it is done.
+Each round runs a few bounded steps per shard, one after another, so that a client command never
+waits for more than one step. A step that is lost, proposed twice, or proposed by a deposed leader
+does no harm, because a task stays scheduled until it is complete.
 """
 
 from __future__ import annotations
@@ -21,16 +22,18 @@ from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
-STEP_MESSAGES = 100  # few, since other writes of the shard wait for each step
-STEPS_PER_TURN_MAX = 4  # of one shard
-PAUSE_S = 1.0  # between two looks at what is due
-BUSY_PAUSE_S = 0.05  # while there is more
+STEP_MESSAGES = 100  # This is small because other writes to the shard wait for each step.
+STEPS_PER_TURN_MAX = 4  # The limit per shard.
+PAUSE_S = 1.0  # The pause between two checks for scheduled tasks.
+BUSY_PAUSE_S = 0.05  # The pause while more tasks are pending.
 STEP_DEADLINE_S = 10.0
 
 
 class Housekeeper:
-    """One a node. `run` until cancelled. stamp_ms: raises NoLeaderError while this clock is off; a
-    jump of it in the middle of a turn must expunge nothing.
+    """Runs the maintenance tasks of the shards that this node leads, until `run` is cancelled.
+
+    `stamp_ms` returns the time for a command. It raises NoLeaderError while the local clock is
+    skewed, so that a clock jump in the middle of a round cannot expunge anything.
     """
 
     def __init__(
@@ -50,7 +53,9 @@ class Housekeeper:
             await asyncio.sleep(BUSY_PAUSE_S if more else PAUSE_S)
 
     async def turn(self) -> bool:
-        """A few steps in every shard that is led here; whether more is due."""
+        """Run a few maintenance steps in each shard led here, and return whether more are
+        pending.
+        """
         leading = [each for each in self._replicas() if each.leadership.leading]
         return any(await asyncio.gather(*map(self._turn_of, leading)))
 
@@ -58,7 +63,8 @@ class Housekeeper:
         try:
             for _ in range(STEPS_PER_TURN_MAX):
                 async with replica.upkeep:
-                    # Looked up anew for each step, since the step before may have changed it.
+                    # The next task is looked up for each step, because the previous step may have
+                    # changed it.
                     now_ms = self._stamp_ms()
                     due = chores.due_commands(replica.view, now_ms, 1)
                     if not due:
@@ -67,7 +73,7 @@ class Housekeeper:
                     if not await self._step(replica, due[0]):
                         return False
         except errors.MailraftError as error:
-            log.info("shard %d: upkeep waits: %s", replica.group, error)
+            log.info("shard %d: maintenance is postponed: %s", replica.group, error)
             return False
         return True
 
@@ -76,7 +82,11 @@ class Housekeeper:
         done = await replica.propose(command, deadline_s=self._now_s() + STEP_DEADLINE_S)
         assert isinstance(done.reply, command_pb2.Reply)
         if done.reply.WhichOneof("outcome") == "refusal":
-            # Never seen; it must not go on without a pause.
-            log.error("shard %d refuses upkeep: %s", replica.group, done.reply.refusal.message)
+            # This is not expected to happen. Returning False prevents a busy loop.
+            log.error(
+                "shard %d rejected a maintenance command: %s",
+                replica.group,
+                done.reply.refusal.message,
+            )
             return False
         return True

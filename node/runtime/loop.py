@@ -1,9 +1,10 @@
-"""The loop that carries out Ready: write, flush, send, apply, answer.
+"""The loop that executes each Ready: it writes, flushes, sends, applies and responds.
 
-One turn of consensus a flush, not one an event: what arrives while the disk is busy is taken
-together (a grpc.aio server accepts about one call a turn of its loop, so work per turn multiplies
-into every call). The loop writes unsynced, in program order; the disk thread only ever flushes,
-since writing holds the GIL and flushing does not.
+The loop runs one Raft step per flush instead of one per event, so events that arrive while the disk
+is busy are processed together. A grpc.aio server accepts about one call per event loop iteration,
+so any work done in every iteration adds to the latency of every call. The loop writes in program
+order without fsync. The disk thread only flushes, because writing holds the GIL and flushing does
+not.
 """
 
 from __future__ import annotations
@@ -53,23 +54,23 @@ from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
-# Frames from peers that wait for a turn; past it their streams are read no further.
+# The limit on peer frames that wait for a step. Beyond it, the peer streams are no longer read.
 INBOX_EVENTS_MAX = 4_096
-# How long what was flushed may wait for the watermark that proves it (docs/guarantees.md).
+# The longest time that flushed writes may remain uncovered by the watermark (docs/guarantees.md).
 WATERMARK_S = 0.1
-FLUSHES_KEPT = 16  # of which the median is reported
-FLUSH_PATIENCE_S = 0.02  # work waits no longer for a flush under way
-# Consensus has its next turn after so much time spent on applying: heartbeats must go out, and what
-# was committed may be a lot.
+FLUSHES_KEPT = 16  # The reported flush time is the median of this many flushes.
+FLUSH_PATIENCE_S = 0.02  # Pending work waits at most this long for a flush in progress.
+# The next Raft step runs after this much time has been spent on applying, because heartbeats must
+# be sent even if many entries are committed.
 APPLY_SLICE_S = 0.01
 
 
-# Queues a frame for a node; drops it when the queue is full or the stream is down.
+# Queues a frame for a node. The frame is dropped if the queue is full or the stream is down.
 Send = Callable[[int, raft_pb2.ExchangeRequest], None]
 
 
 def now_s() -> float:
-    """Seconds of a clock that never jumps and counts while the machine sleeps."""
+    """Return the time in seconds on a monotonic clock that keeps counting during suspend."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -81,7 +82,10 @@ def _send_all(send: Send, frames: Iterable[tuple[int, raft_pb2.ExchangeRequest]]
 
 
 class Runtime:
-    """Owns the store, consensus and replicas of a node. All but flushes run on one event loop."""
+    """Owns the store, the Raft host and the replicas of a node, and runs the Raft steps.
+
+    Everything except flushing runs on one event loop.
+    """
 
     def __init__(
         self,
@@ -91,11 +95,13 @@ class Runtime:
         metrics: NodeMetrics,
     ) -> None:
         self.store, self.host = store, host
-        self.replicas: dict[GroupId, Replica] = {}  # as hosting.py opens and removes them
+        self.replicas: dict[GroupId, Replica] = {}  # hosting.py adds and removes the replicas.
         self._settings, self._metrics = settings, metrics
         self._inbox: list[Event] = []
-        self._asking: dict[GroupId, None] = {}  # in the order in which they came
-        self._disk_watchers: dict[GroupId, None] = {}  # groups with writes that wait for replicas
+        # The groups with pending reads or commands, in arrival order.
+        self._asking: dict[GroupId, None] = {}
+        # The groups with writes that wait for replication.
+        self._disk_watchers: dict[GroupId, None] = {}
         self._room = asyncio.Event()
         self._room.set()
         self._due = asyncio.Event()
@@ -107,8 +113,8 @@ class Runtime:
         self._written = 0
         self._durable = 0
         self._stopping = False
-        self._has_work = False  # a turn was asked for since the last
-        self._wakes_s = math.inf  # when a turn comes that was asked for before the next tick
+        self._has_work = False  # Whether a step was requested since the last one.
+        self._wakes_s = math.inf  # The time of a step that was scheduled before the next tick.
         self._alarm: asyncio.TimerHandle | None = None
         self.traces, self._flushes = EntryTraces(host.node), Flushes()
         self._applier = Applier(
@@ -121,14 +127,17 @@ class Runtime:
     # ---- for streams, replicas and services ------------------------------------------------------
 
     def submit(self, event: Event) -> None:
-        """Hand an event to the next turn."""
+        """Queue an event for the next Raft step, and request that step."""
         self._inbox.append(event)
         if len(self._inbox) >= INBOX_EVENTS_MAX:
             self._room.clear()
         self.wake()
 
     def receive(self, received: Received) -> None:
-        """As submit(). The acknowledgement of a slower follower goes with the next turn."""
+        """Queue a frame from a peer for the next Raft step.
+
+        A frame that only acknowledges committed entries does not trigger a step of its own.
+        """
         is_urgent = self._disk_watchers or len(self._inbox) >= INBOX_EVENTS_MAX - 1
         if is_urgent or not self.host.can_wait(received.frame):
             self.submit(received)
@@ -136,32 +145,36 @@ class Runtime:
             self._inbox.append(received)
 
     async def room(self) -> None:
-        """Wait until the inbox takes more: what reads from a peer calls this between frames."""
+        """Wait until the inbox has capacity. Readers of peer streams call this between frames."""
         await self._room.wait()
 
     def wake(self) -> None:
-        """There is work. It waits for a flush under way, and goes with the rest; but what others
-        can do without this node's disk must not wait for it when it is slow.
+        """Request a Raft step.
+
+        If a flush is in progress, the step waits for it so that work is batched. It does not wait
+        for a slow flush, because peers can make progress without this node's disk.
         """
         self._has_work = True
         if self._flush is None or self.flush_waits_s > FLUSH_PATIENCE_S:
             self._due.set()
 
     def ask(self, group: GroupId) -> None:
-        """The group's replica has reads or commands for the next turn."""
+        """Request a Raft step because a group's replica has pending reads or commands."""
         self._asking[group] = None
         self.wake()
 
     def watch_disks(self, group: GroupId) -> None:
-        """Call the replica's on_durable after each turn, until it answers False."""
+        """Call `on_durable` on a group's replica after each Raft step, until it returns False."""
         self._disk_watchers[group] = None
-        self.wake()  # what it waits for may be in the inbox
+        self.wake()  # The awaited acknowledgement may already be in the inbox.
 
     async def transfer(self, group: GroupId, target: ReplicaId = 0, *, deadline_s: float) -> bool:
-        """Hand leadership of a group to another replica; 0: to the one that is furthest ahead.
+        """Transfer leadership of a group to `target`, and return whether this replica is not
+        leading.
 
-        True once this replica does not lead, also when it never did. Calls wait meanwhile, and
-        none is lost: it commits here after all, or is sent on to the new leader.
+        A target of 0 selects the most up-to-date voter. The result is also True if this replica was
+        not the leader. No call is lost during the transfer: each one either commits here or is
+        redirected to the new leader.
         """
         replica = self.replicas[group]
         if replica.leadership.leading:
@@ -170,27 +183,27 @@ class Runtime:
         return not replica.leadership.leading
 
     def hand_over_all(self) -> None:
-        """Have other nodes lead what is led here, as far as they can. Does not wait."""
+        """Start transferring leadership of all groups that this node leads, without waiting."""
         for group, replica in self.replicas.items():
             if replica.leadership.leading:
                 self.submit(Transfer(group, 0))
 
     async def retire(self, *, deadline_s: float) -> None:
-        """Hand over all that is led here, and lead nothing any more: for a node that is to stop.
+        """Transfer all leadership away and stop campaigning, because this node is shutting down.
 
-        Returns when that is done, when nobody is there to take over, or at the deadline.
+        Returns when the transfers are done, when no target is available, or at the deadline.
         """
         self.submit(Retire())
         await self._until(lambda: not any(map(self.host.has_heir, self.replicas)), deadline_s)
 
     async def settled(self, *, deadline_s: float) -> None:
-        """Wait until no call waits for consensus here, or for the deadline."""
+        """Wait until no call on this node is waiting for consensus, or until the deadline."""
         await self._until(
             lambda: not any(replica.has_open for replica in self.replicas.values()), deadline_s
         )
 
     async def _until(self, reached: Callable[[], bool], deadline_s: float) -> None:
-        """Look again after each turn."""
+        """Wait until `reached` returns True after a Raft step, or until the deadline."""
         with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, deadline_s - now_s())):
                 while not reached():
@@ -206,10 +219,12 @@ class Runtime:
         *,
         deadline_s: float,
     ) -> int:
-        """Have a group's members changed; the index of that change, once it is committed.
+        """Change the members of a group, and return the change's log index once it is committed.
 
-        Raises JobConflictError with the reason when it may not be changed so now, NotLeaderError,
-        CommitUnknownError (ask what configuration is in force).
+        Raises:
+            JobConflictError: The change is not allowed now; the message gives the reason.
+            NotLeaderError: This replica is not the leader.
+            CommitUnknownError: The outcome is unknown; query the current configuration.
         """
         token, done = self.replicas[group].begin_change()
         self.submit(ChangeConfiguration(group, token, expected_version, voters, learners))
@@ -218,34 +233,40 @@ class Runtime:
                 committed = await done
         except TimeoutError:
             raise errors.CommitUnknownError(
-                f"shard {group}: the change of its members did not commit in time"
+                f"shard {group}: the membership change did not commit in time; its outcome "
+                "is unknown"
             ) from None
         return committed.index
 
     async def flushed(self) -> None:
-        """Wait until everything that is written by now is on disk. Raises DiskError."""
+        """Wait until all writes made so far are durable. Raises DiskError."""
         await self._disk.flush()
 
     @property
     def flush_waits_s(self) -> float:
-        """How long the flush that is under way has taken so far; 0 while there is none."""
+        """The time that the flush in progress has taken so far, or 0 if there is none."""
         return now_s() - self._flush_began_s if self._flush is not None else 0.0
 
     @property
     def flush_ms(self) -> int:
-        """What a flush takes: the median of the latest, or that under way if it takes longer."""
+        """The median duration of recent flushes, or that of the flush in progress if it is
+        longer.
+        """
         usual_s = statistics.median(self._flush_took_s or (0.0,))
         return int(max(usual_s, self.flush_waits_s) * 1000)
 
     async def install(self, arrived: SnapshotArrived) -> bool:
-        """Hand a snapshot to consensus; whether it is live, on disk with the next flush."""
+        """Pass a received snapshot to consensus, and return whether it was installed.
+
+        The installation becomes durable with the next flush.
+        """
         done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._installing[arrived.group, arrived.generation] = done
         self.submit(arrived)
         return await done
 
     async def between_turns(self, work: Callable[[], None]) -> None:
-        """Have work done where no turn is under way: what it changes, no turn has half seen."""
+        """Run `work` between two Raft steps, so that no step observes a partial change."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._between.append((work, done))
         self.wake()
@@ -254,9 +275,10 @@ class Runtime:
     # ---- the loop --------------------------------------------------------------------------------
 
     async def run(self, send: Send, send_snapshot: Callable[[SnapshotWanted], None]) -> None:
-        """Turn until stopped; frames and snapshots for other nodes are given to these two.
+        """Run Raft steps until the runtime is stopped.
 
-        Raises DiskError when the disk failed: the process must end then.
+        `send` receives the frames for other nodes, and `send_snapshot` the snapshot requests.
+        Raises DiskError if the disk fails, in which case the process must exit.
         """
         self._tick()
         while not self._stopping:
@@ -273,36 +295,37 @@ class Runtime:
                 self._applier.add(self.replicas[committed.group], committed.entries)
             self._wake_at(ready.soon_s)
             if ready.messages and ready.committed:
-                await asyncio.sleep(0)  # they leave now, so peers work while this node applies
+                # Let the frames be sent now, so that peers work while this node applies.
+                await asyncio.sleep(0)
             await self._applier.run(now_s() + APPLY_SLICE_S)
             self._turned.set()
 
     def _tick(self) -> None:
-        """A turn is due at least once a tick, also while a flush is under way."""
+        """Request a Raft step once per tick, even while a flush is in progress."""
         self._due.set()
         if not self._stopping:
             asyncio.get_running_loop().call_later(self._settings.tick_s, self._tick)
 
     def halt(self) -> None:
-        """No turn any more, and no heartbeat: for a node whose store is given up."""
+        """Stop all Raft steps and heartbeats immediately, because the store cannot be trusted."""
         self._stopping = True
         self._due.set()
 
     async def stop(self) -> None:
-        """End after the turn under way; what was written is flushed."""
+        """Stop after the current step, wait for the flush in progress, and stop all replicas."""
         self._stopping = True
         self._due.set()
         if self._flush is not None:
             await asyncio.wait([self._flush])
         for replica in self.replicas.values():
-            replica.stop("this node shuts down")
+            replica.stop("this node is shutting down")
 
     def close(self) -> None:
         self._applier.close()
         self._disk.close()
 
     def _step(self) -> Ready:
-        """Have consensus take in what has come, write what it wants written."""
+        """Run one Raft step on the queued events, and execute the writes that it returns."""
         self._has_work = False
         self._collect_flush()
         self._do_between()
@@ -321,14 +344,14 @@ class Runtime:
         return ready
 
     def _look_for_delay(self) -> None:
-        """Tell consensus when the loop was held up: a late turn counts as one tick."""
+        """Report a stalled event loop to consensus, so that a late step counts as only one tick."""
         before_s, self._stepped_s = self._stepped_s, now_s()
         missed_s = self._stepped_s - before_s - self._settings.tick_s
         if missed_s > self._settings.tick_s:
             self.host.held_up(self._stepped_s, missed_s)
 
     def _wake_at(self, at_s: float) -> None:
-        """Before the next tick, if that comes later."""
+        """Schedule a Raft step at `at_s`, replacing any earlier schedule. Infinity cancels it."""
         if at_s == self._wakes_s:
             return
         self._wakes_s = at_s
@@ -343,7 +366,9 @@ class Runtime:
         self.wake()
 
     def _take_asked(self) -> Iterator[Event]:
-        """What waits in replicas; one that has more than it may hand on is asked again."""
+        """Yield the pending reads and proposals of the replicas, and requeue those that have
+        more.
+        """
         asking, self._asking = self._asking, {}
         for group in asking:
             replica = self.replicas.get(group)
@@ -370,8 +395,10 @@ class Runtime:
 
     def _notify_replicas(self, ready: Ready) -> None:
         for stopped in ready.stopped:
-            log.critical("replica of shard %d stops: %s", stopped.group, stopped.reason)
-            self.replicas[stopped.group].stop("this replica stopped itself; see the node's log")
+            log.critical("the replica of shard %d has stopped: %s", stopped.group, stopped.reason)
+            self.replicas[stopped.group].stop(
+                "this replica stopped after an error; see the node's log"
+            )
         for status in ready.changed:
             leadership = Leadership(status.leader, status.term, status.leading)
             replica = self.replicas[status.group]
@@ -380,7 +407,8 @@ class Runtime:
             replica.lead(leadership)
         for outcome in ready.outcomes:
             asked = self.replicas.get(outcome.group)
-            if asked is not None:  # else it was removed while this was on its way
+            # Otherwise the replica was removed while the request was pending.
+            if asked is not None:
                 self._notify_outcome(asked, outcome)
 
     def _notify_durable(self) -> None:
@@ -412,7 +440,9 @@ class Runtime:
             self._metrics.entries.labels(outcome.group, became).inc()
 
     def _take_snapshots(self, ready: Ready) -> None:
-        """Snapshots that arrived are live now, or are dropped."""
+        """Switch replicas to the snapshots that were installed, and drop the other received
+        snapshots.
+        """
         for taken in ready.snapshots_taken:
             if taken.installed:
                 self.replicas[taken.group].restored(self.store.view(taken.group), taken.index)
@@ -423,12 +453,13 @@ class Runtime:
             waiting = self._installing.pop((taken.group, taken.generation), None)
             if waiting is not None and not waiting.done():
                 waiting.set_result(taken.installed)
-        # The generations before them, once nobody reads them any more.
+        # Replaced generations are dropped once they have no readers.
         self.store.drop_retired()
 
     def _applied(self, replica: Replica) -> None:
-        """All that was handed on of a replica is applied. A turn of its own only where more waits;
-        else it is news for the next one.
+        """Report to consensus that a replica has applied all entries that were passed to it.
+
+        This triggers a step only if more work is waiting. Otherwise the next step picks it up.
         """
         self._inbox.append(AppliedUpTo(replica.group, replica.applied_index))
         if self.host.has_committed_more(replica.group) or replica.has_waiting:
@@ -437,7 +468,7 @@ class Runtime:
     # ---- flushing --------------------------------------------------------------------------------
 
     def _begin_flush(self, send: Send) -> None:
-        """One flush at a time; it makes durable whatever was written before it began."""
+        """Start a flush if one is needed and none is in progress. It covers all earlier writes."""
         if self._flush is not None:
             return
         overdue = self.store.watermark_pending and now_s() - self._flushed_s > WATERMARK_S
@@ -451,12 +482,12 @@ class Runtime:
     def _end_flush(
         self, send: Send, patience: asyncio.TimerHandle, flush: asyncio.Future[int]
     ) -> None:
-        """Where nothing else waits, acknowledgements leave without a turn of consensus."""
+        """Handle a finished flush. If no other work waits, send acknowledgements without a step."""
         patience.cancel()
         waits = self._has_work or self._asking or self._disk_watchers or self._stopping
         if not waits and flush is self._flush and self._written == self._flush_covers:
             if flush.cancelled() or flush.exception() is not None:
-                self._due.set()  # the turn raises it
+                self._due.set()  # The next step raises the error.
                 return
             self._collect_flush()
             frames = self.host.flushed(now_s(), self._durable)
@@ -470,7 +501,7 @@ class Runtime:
             self._due.set()
 
     def _sync(self) -> int:
-        """On the disk thread."""
+        """Flush the store and return the durable sequence number. This runs on the disk thread."""
         with self._metrics.flush_seconds.time():
             failpoints.hit("journal.before_sync")
             sequence = self.store.flush()
@@ -481,7 +512,8 @@ class Runtime:
         if self._flush is None or not self._flush.done():
             return
         flush, self._flush = self._flush, None
-        flush.result()  # any error ends the process: what is durable now is unknown (fsyncgate)
+        # Any error ends the process, because after a failed fsync it is unknown what is durable.
+        flush.result()
         self._durable = max(self._durable, self._flush_covers)
         self._flushed_s = now_s()
         self._flush_took_s.append(self._flushed_s - self._flush_began_s)

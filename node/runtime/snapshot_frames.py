@@ -1,4 +1,4 @@
-"""The packs of a snapshot as messages: to another node, into a backup, from a copy's reader."""
+"""Converts snapshot packs to and from protobuf, for peers, backups and the copy reader."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def pack_from_wire(sent: snapshot_pb2.SnapshotPack) -> Pack:
 
 
 def end_to_wire(source: SnapshotSource) -> snapshot_pb2.SnapshotEnd:
-    """What all packs of a source came to, once the last was taken."""
+    """Return the final message of a snapshot, with its totals. All packs must have been read."""
     totals = source.totals
-    assert totals is not None, "every pack was taken"
+    assert totals is not None, "all packs must have been read"
     return snapshot_pb2.SnapshotEnd(
         pack_count=totals.pack_count, row_count=totals.row_count, crc32c=totals.crc32c
     )
