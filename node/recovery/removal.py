@@ -43,11 +43,11 @@ class Removal:
         try:
             self._copies.keep(self._store, group, f"shard {group} was forced elsewhere")
         except (EngineError, OSError) as error:
-            log.error(
+            log.error(  # noqa: TRY400  # This is not a bug, so a traceback would not help.
                 "the replica of shard %d is not removed, because it cannot be copied first: %s",
                 group,
                 error,
-            )  # noqa: TRY400  # no bug
+            )
             return False
         return True
 
