@@ -1,4 +1,4 @@
-"""Every call of every service, with a payload wherever bytes or text can be."""
+"""Helpers that call every RPC with a test payload in every string and bytes field."""
 
 from __future__ import annotations
 
@@ -39,8 +39,10 @@ SERVICES: list[ServiceDescriptor] = [
 
 @dataclass(frozen=True, slots=True)
 class Filling:
-    """What a message is filled with. known: fields by name that keep a value of their own, so that
-    a call gets further than its first check. choice: which one of every oneof.
+    """Builds protobuf messages in which every field is set to a test payload.
+
+    `known` gives valid values for some fields by name, so that a request passes its first checks.
+    `choice` selects which member of each oneof is set.
     """
 
     payload: bytes
@@ -49,7 +51,7 @@ class Filling:
     choice: int = 0
 
     def message(self, kind: Descriptor, depth: int = 0) -> Message:
-        """A message with everything in it that fits."""
+        """Return a message of the given type with all fields set, down to a maximum depth."""
         message = message_factory.GetMessageClass(kind)()
         left_out = {
             each.name
@@ -95,7 +97,7 @@ class Filling:
 
 
 def choices(kind: Descriptor, depth: int = 0) -> int:
-    """How many fillings it takes to have had every field of every oneof."""
+    """Return the number of messages that are needed to set every member of every oneof once."""
     found = max((len(oneof.fields) for oneof in kind.oneofs), default=1)
     for each in kind.fields:
         if each.message_type is not None and depth < DEPTH_MAX:
@@ -104,19 +106,19 @@ def choices(kind: Descriptor, depth: int = 0) -> int:
 
 
 def requests(kind: Descriptor, filling: Filling) -> Iterator[bytes]:
-    """Serialized messages of a kind, each with another choice."""
+    """Yield serialized messages of a type that together set every member of every oneof."""
     for choice in range(choices(kind)):
         chosen = Filling(filling.payload, filling.text, filling.known, choice)
         yield chosen.message(kind).SerializeToString()
 
 
-# What grpc.aio says at the client when it was sending still while its call was refused.
+# A grpc.aio client reports this if the server rejects a call while the client is still sending.
 _CUT_OFF = "Internal error from Core"
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """How a call ended; OK too if it goes on."""
+    """The final status of a call. A stream that is still open counts as OK."""
 
     path: str
     code: grpc.StatusCode
@@ -124,7 +126,9 @@ class Answer:
 
     @property
     def is_clear(self) -> bool:
-        """Not that of a handler that fell over."""
+        """Whether the status is a deliberate result, as opposed to the result of a handler
+        crash.
+        """
         fell = self.code in {grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL}
         return not fell or self.details == _CUT_OFF
 
@@ -135,8 +139,8 @@ async def send(
     messages: Sequence[bytes],
     metadata: Sequence[tuple[str, str | bytes]] = (),
 ) -> Answer:
-    """Send messages, whatever the call wants; take one reply."""
-    untyped: Any = channel  # its stubs know neither bytes as they are nor EOF
+    """Send raw messages to an RPC of any type, and return its status after the first response."""
+    untyped: Any = channel  # gRPC's type stubs allow neither raw bytes nor EOF.
     method = untyped.stream_stream(path)
     call = method(iter(messages), timeout=CALL_DEADLINE_S, metadata=tuple(metadata))
     try:
@@ -150,7 +154,10 @@ async def send(
 
 
 async def send_instead(channel: grpc.aio.Channel, payloads: Sequence[bytes]) -> list[Answer]:
-    """Send payloads instead of messages, to every method; to a stream all in one too."""
+    """Send each payload to every RPC in place of a request.
+
+    A stream also receives all in one call.
+    """
     calls: list[tuple[str, Sequence[bytes]]] = []
     for path, method in _methods():
         calls += [(path, [each]) for each in payloads]
@@ -160,7 +167,7 @@ async def send_instead(channel: grpc.aio.Channel, payloads: Sequence[bytes]) -> 
 
 
 async def send_within(channel: grpc.aio.Channel, filling: Filling) -> list[Answer]:
-    """Send filled messages, to every method; to a stream all in one too."""
+    """Send requests filled with a payload to every RPC. A stream also receives all in one call."""
     calls: list[tuple[str, Sequence[bytes]]] = []
     for path, method in _methods():
         filled = list(requests(method.input_type, filling))

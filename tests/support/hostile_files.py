@@ -1,4 +1,4 @@
-"""The files of a node and a router, spoilt one by one, and what is seen of who starts then."""
+"""Helpers that corrupt the files of a node or router one at a time, and then start the process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from mailraft.v1 import (
 from mailraft.wire.credentials import Credentials, open_sync_channel
 
 READ_DEADLINE_S = 10.0
-# RocksDB and RocksDict read none of these as data: they can be spoilt together.
+# RocksDB and RocksDict read none of these files as data, so one case corrupts all of them.
 SIDE_FILES = ("IDENTITY", "LOCK", "LOG", "OPTIONS", "rocksdict-config")
 LOCAL = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LOCAL)
 
@@ -31,16 +31,16 @@ Spoil = Callable[[Path], None]
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """What is done to the folder of a stopped cluster before one of its processes starts."""
+    """One way to corrupt the directory of a stopped cluster before one of its processes starts."""
 
     name: str
-    kind: str  # node or router
-    config: str  # relative to the folder
+    kind: str  # This is "node" or "router".
+    config: str  # The path is relative to the cluster's directory.
     spoil: Spoil
 
 
 def text_cases(kind: str, config: str, pickle: bytes) -> Iterator[Case]:
-    """Each file of text that this process reads: replaced by a pickle, and with it at its end."""
+    """Yield cases that replace each text file of a process with a pickle, or append one to it."""
     name = {"node": "node-1", "router": "router"}[kind]
     certificates = (f"certs/{file}" for file in ("ca.pem", f"{name}.pem", f"{name}.key"))
     for path in (config, "map.json", *certificates):
@@ -49,7 +49,7 @@ def text_cases(kind: str, config: str, pickle: bytes) -> Iterator[Case]:
 
 
 def data_cases(home: Path, pickles: list[bytes]) -> Iterator[Case]:
-    """The same of each file that a node stores its data in."""
+    """Yield cases that replace each data file of a node with pickles, or append them to it."""
     files = [path for path in sorted((home / "n1/data").rglob("*")) if path.is_file()]
     aside = [path for path in files if path.name.startswith(SIDE_FILES)]
     for group in (aside, *([path] for path in files if path not in aside)):
@@ -60,21 +60,23 @@ def data_cases(home: Path, pickles: list[bytes]) -> Iterator[Case]:
 
 
 def value_cases(pickles: list[bytes]) -> Iterator[Case]:
-    """Every row of the database holds a pickle as its value, as RocksDict would store it, one
-    column family a time; and its settings say that values are Python objects.
+    """Yield cases that replace every value in one column family with a RocksDict-style pickle.
+
+    Each case also changes RocksDict's settings to declare that values are Python objects.
     """
     for family in keys.COLUMN_FAMILIES:
         yield Case(f"rows of {family}", "node", "n1/node.toml", _storing([family], pickles, ()))
-    # The row that says whose folder it is would end the start before the others are read.
+    # A corrupt node identity would stop the start before the other rows are read, so it is spared.
     spared = _storing([keys.META], pickles, (keys.NODE,))
-    yield Case("rows of meta but one", "node", "n1/node.toml", spared)
+    yield Case("rows of meta except the identity", "node", "n1/node.toml", spared)
 
 
 def run(
     case: Case, home: Path, folder: Path, starter: Starter
 ) -> tuple[Ended, list[grpc.StatusCode]]:
-    """Start the process on a spoilt copy of the home, read all there is, stop it. Returns how it
-    ended, and how every read did.
+    """Start a process on a corrupted copy of the cluster, read all messages, and stop it.
+
+    Returns how the process exited and the status of each read.
     """
     shutil.copytree(home, folder)
     case.spoil(folder)
@@ -91,7 +93,7 @@ def run(
 
 
 def in_log(database: Path, pickles: list[bytes]) -> set[bytes]:
-    """Which of the pickles lie in the log of a node that is stopped."""
+    """Return the pickles that occur in the Raft log of a stopped node."""
     db, families = _open(database)
     rows = families[keys.LOG].iter()
     rows.seek_to_first()
@@ -138,7 +140,7 @@ def _storing(names: list[str], pickles: list[bytes], spared: tuple[bytes, ...]) 
                     batch.put(rows.key(), pickles[number % len(pickles)], handle)
                 number += 1
                 rows.next()
-            assert number, f"there is nothing in {name}"
+            assert number, f"the column family {name} is empty"
             del rows, handle
         db.write(batch)
         _close(db, families)
@@ -163,7 +165,7 @@ def _close(db: Rdict, families: dict[str, Rdict]) -> None:
 
 
 def _read_all(address: str, certs: Path) -> Iterator[grpc.StatusCode]:
-    """How the reads of alice's messages and their bytes end."""
+    """Read the messages of the account alice and their bodies, and yield the status codes."""
     with open_sync_channel(address, Credentials(certs, "client")) as channel:
         listing = message_service_pb2.ListMessagesRequest(
             account_id="alice",

@@ -1,5 +1,6 @@
-"""Pickles that do something when they are unpickled: they make a file. Written by hand, so that
-nothing here needs the module whose absence is tested.
+"""Pickles that create a marker file if they are ever unpickled.
+
+They are written by hand, so that this module does not import `pickle`, whose absence is tested.
 """
 
 from __future__ import annotations
@@ -9,19 +10,22 @@ import struct
 import zlib
 from pathlib import Path
 
-# RocksDict, unless it is opened raw, unpickles values that begin with this byte.
+# Unless it is opened in raw mode, RocksDict unpickles values that start with this byte.
 ROCKSDICT_MARK = b"\x06"
-# The first byte of a command in pysyncobj's log: an ordinary one, none, of membership, of version.
+# A command in pysyncobj's log starts with its type: regular, no-op, membership or version.
 PYSYNCOBJ_COMMANDS = (b"\x00", b"\x01", b"\x02", b"\x03")
 
 
 def text(marker: Path) -> str:
-    """open(marker, "w") in protocol 0, which is ASCII: fits where only text does."""
+    """Return a protocol 0 pickle that creates the marker file.
+
+    It is ASCII, so it fits text fields.
+    """
     return f"cbuiltins\nopen\n(V{marker}\nVw\ntR."
 
 
 def binary(marker: Path) -> bytes:
-    """The same in protocol 4."""
+    """Return a protocol 4 pickle that creates the marker file."""
     words = [
         b"\x8c" + bytes([len(word)]) + word
         for word in (b"builtins", b"open", str(marker).encode(), b"w")
@@ -30,18 +34,18 @@ def binary(marker: Path) -> bytes:
 
 
 def token(marker: Path) -> str:
-    """In the form of an opaque token of the API."""
+    """Return a pickle that is encoded like an opaque token of the API."""
     return "1" + base64.urlsafe_b64encode(binary(marker)).rstrip(b"=").decode()
 
 
 def framed(marker: Path) -> bytes:
-    """As pysyncobj sends one over TCP: its size, and compressed."""
+    """Return a pickle as pysyncobj sends it over TCP: compressed, with a length prefix."""
     packed = zlib.compress(binary(marker), 3)
     return struct.pack("i", len(packed)) + packed
 
 
 def everyhow(marker: Path) -> list[bytes]:
-    """In every form in which something known unpickles it."""
+    """Return the pickle in every encoding that a known library would unpickle."""
     plain = [text(marker).encode(), binary(marker)]
     marked = [mark + plain[1] for mark in (ROCKSDICT_MARK, *PYSYNCOBJ_COMMANDS)]
     return [*plain, *marked, framed(marker)]

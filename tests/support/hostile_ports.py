@@ -1,4 +1,4 @@
-"""Bytes thrown at a port, without and with TLS, by somebody who does not speak its protocol."""
+"""Helpers that send protocol-violating bytes to a port of a test server, with or without TLS."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from pathlib import Path
 
 from mailraft.cluster.control.topology.addresses import split_address
 
-# Who says nothing for so long has read what there was, and waits for more.
+# A server that is silent for this long has read the bytes and is waiting for more.
 ANSWER_DEADLINE_S = 0.5
-# The port of metrics looks at no more connections at a time.
+# The metrics port handles no more connections than this at a time.
 CONNECTIONS_MAX = 32
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _EMPTY_SETTINGS = b"\x00\x00\x00\x04\x00\x00\x00\x00\x00"
-_FRAME_TYPES = range(10)  # RFC 9113 section 6: DATA to CONTINUATION
+_FRAME_TYPES = range(10)  # These are DATA to CONTINUATION (RFC 9113 section 6).
 
 
 def tls(certs: Path, name: str) -> ssl.SSLContext:
-    """As whom to connect: with a certificate that the cluster trusts."""
+    """Return a client TLS context with a certificate that the cluster trusts."""
     context = ssl.create_default_context(cafile=str(certs / "ca.pem"))
     context.load_cert_chain(certs / f"{name}.pem", certs / f"{name}.key")
     context.set_alpn_protocols(["h2"])
@@ -28,7 +28,7 @@ def tls(certs: Path, name: str) -> ssl.SSLContext:
 
 
 def over_http2(payload: bytes) -> list[bytes]:
-    """The payload as each kind of frame of a connection that begins well."""
+    """Return valid HTTP/2 connection starts, each followed by the payload as one type of frame."""
     begun = HTTP2_PREFACE + _EMPTY_SETTINGS
     return [
         begun + len(payload).to_bytes(3) + bytes([kind, 0]) + stream.to_bytes(4) + payload
@@ -38,7 +38,9 @@ def over_http2(payload: bytes) -> list[bytes]:
 
 
 def half_sent(path: str, calls: int, message_bytes: int, sent_bytes: int) -> bytes:
-    """A connection that begins so many gRPC calls, each with the head of a message and no more."""
+    """Return the bytes of a connection that starts gRPC calls and sends only part of each
+    request.
+    """
     headers = {
         ":method": "POST",
         ":scheme": "https",
@@ -47,7 +49,7 @@ def half_sent(path: str, calls: int, message_bytes: int, sent_bytes: int) -> byt
         "te": "trailers",
         "content-type": "application/grpc",
     }
-    block = b"".join(  # RFC 7541 section 6.2.2, without compression
+    block = b"".join(  # These are uncompressed literals (RFC 7541 section 6.2.2).
         b"\0" + bytes((len(name),)) + name.encode() + bytes((len(value),)) + value.encode()
         for name, value in headers.items()
     )
@@ -61,7 +63,9 @@ def half_sent(path: str, calls: int, message_bytes: int, sent_bytes: int) -> byt
 
 
 def over_http1(payload: bytes) -> list[bytes]:
-    """The payload as body, as header and as path of requests."""
+    """Return HTTP/1.1 requests that have the payload as their body, as a header and as their
+    path.
+    """
     line = payload.replace(b"\r", b" ").replace(b"\n", b" ")
     size = b"Content-Length: %d" % len(payload)
     return [
@@ -72,7 +76,10 @@ def over_http1(payload: bytes) -> list[bytes]:
 
 
 async def throw(address: str, pieces: Sequence[bytes], tls: ssl.SSLContext | None = None) -> None:
-    """Each of the pieces on a connection of its own. Raises OSError if one cannot be made."""
+    """Send each byte string on its own connection.
+
+    Raise OSError if a connection cannot be opened.
+    """
     for begin in range(0, len(pieces), CONNECTIONS_MAX):
         some = pieces[begin : begin + CONNECTIONS_MAX]
         await asyncio.gather(*(_one(address, piece, tls) for piece in some))
@@ -82,7 +89,7 @@ async def _one(address: str, piece: bytes, tls: ssl.SSLContext | None) -> None:
     host, port = split_address(address)
     name = "mailraft" if tls is not None else None
     reader, writer = await asyncio.open_connection(host, port, ssl=tls, server_hostname=name)
-    # That the other side answers, or hangs up, shows that it has looked at the bytes.
+    # A response or a disconnect shows that the server has processed the bytes.
     with suppress(OSError, TimeoutError):
         writer.write(piece)
         await writer.drain()

@@ -1,5 +1,7 @@
-"""Row 14: hostile calls of every kind at every port of a cluster, drawn from a seed, and what came
-of them. Nothing here knows what is right for a call: only that it must be answered clearly.
+"""A seeded fuzzer that sends malformed calls and connections to every port of a test cluster.
+
+It does not know the correct response to a call. It only checks that every call receives a
+deliberate status, and that none crashes a handler.
 """
 
 from __future__ import annotations
@@ -38,10 +40,10 @@ SERVED_BY_ROLE = {
     "limited": Role.SERVICE,
     "auditor": Role.AUDITOR,
     "router": Role.ROUTER,
-    "node-9": Role.NODE,  # the authority signed it, and no map knows it
+    "node-9": Role.NODE,  # The CA signed this certificate, but the node is not in the map.
     "node-1": Role.NODE,
 }
-# What gRPC itself says of a call that it cut off, or refused before anybody of ours saw it.
+# gRPC itself reports these texts for a call that it interrupted or rejected before any handler ran.
 _CUT_OFF = ("Internal error from Core", "Stream removed", "RST_STREAM", "Too many pings")
 EXCHANGE = "/mailraft.internal.v1.PeerService/Exchange"
 DELIVER = "/mailraft.v1.MessageService/DeliverMessages"
@@ -49,7 +51,9 @@ DELIVER = "/mailraft.v1.MessageService/DeliverMessages"
 
 @dataclass(frozen=True, slots=True)
 class Targets:
-    """Ports: of calls by name, and of metrics. An authority that may sign, for certificates."""
+    """The cluster under test: its gRPC and metrics ports, certificate directory, ID and
+    accounts.
+    """
 
     grpc: Mapping[str, str]
     http: Sequence[str]
@@ -60,7 +64,7 @@ class Targets:
 
 @dataclass(slots=True)
 class Tally:
-    """What was sent by kind, and how it was answered."""
+    """The counts of what the fuzzer sent and received, and a list of the unexpected responses."""
 
     sent: Counter[str] = field(default_factory=Counter)
     answered: Counter[str] = field(default_factory=Counter)
@@ -69,14 +73,13 @@ class Tally:
     def __str__(self) -> str:
         kinds = ", ".join(f"{count:,} {kind}" for kind, count in self.sent.most_common())
         codes = ", ".join(f"{code} {count:,}" for code, count in self.answered.most_common())
-        return f"{self.sent.total():,} calls and connections: {kinds}\nanswers: {codes}"
+        return f"{self.sent.total():,} calls and connections: {kinds}\nresponses: {codes}"
 
 
 class Storm:
-    """A block around it makes its certificates and closes its channels.
+    """Sends randomly chosen malformed calls to a test cluster.
 
-    async with Storm(targets, seed=1) as storm:
-        tally = await storm.run(100_000)
+    Use it as an async context manager, which issues its certificates and closes its channels.
     """
 
     def __init__(self, targets: Targets, *, seed: int) -> None:
@@ -121,7 +124,7 @@ class Storm:
         await asyncio.gather(*(channel.close(None) for channel in self._channels.values()))
 
     async def run(self, calls: int) -> Tally:
-        """So many, as fast as they are answered."""
+        """Send the given number of malformed calls as fast as the servers respond."""
         left = iter(range(calls))
 
         async def worker(number: int) -> None:
@@ -138,10 +141,10 @@ class Storm:
                 group.create_task(worker(number))
         return self.tally
 
-    # ---- calls
+    # ---- Malformed calls -------------------------------------------------------------------------
 
     async def _nearly_right(self, rng: random.Random) -> None:
-        """Requests with a few bytes changed, of every call, by every role."""
+        """Send a valid request with a few mutated bytes, to a random RPC with a random role."""
         path, method = rng.choice(self._paths)
         many = rng.randrange(1, 4) if method.client_streaming else 1
         changed = [fuzzing.changed(rng, self._seeds[path]) for _ in range(many)]
@@ -153,7 +156,7 @@ class Storm:
         await self._call(rng, path, [rng.choice(self._seeds[other])])
 
     async def _nested(self, rng: random.Random) -> None:
-        """Messages within messages, far deeper than any parser goes."""
+        """Send a request whose messages are nested around or beyond the parser's depth limit."""
         path, method = rng.choice(self._paths)
         inner = b""
         tag = bytes((rng.choice(_message_fields(method)) << 3 | 2,))
@@ -162,7 +165,9 @@ class Storm:
         await self._call(rng, path, [inner])
 
     async def _metadata(self, rng: random.Random) -> None:
-        """Large, strange, and such as only a router may send."""
+        """Send a call with oversized or invalid metadata, or metadata that only a router may
+        send.
+        """
         path, _ = rng.choice(self._paths)
         text = "".join(chr(rng.randrange(0x21, 0x7F)) for _ in range(rng.choice((1, 100, 7_000))))
         pairs: list[tuple[str, str | bytes]] = [
@@ -177,7 +182,7 @@ class Storm:
         await self._call(rng, path, [rng.choice(self._seeds[path])], [pair] * rng.choice((1, 2, 3)))
 
     async def _mail_of_the_corpus(self, rng: random.Random) -> None:
-        """Well-formed calls whose mail is not."""
+        """Send a well-formed delivery that contains a malformed email message."""
         raw = rng.choice(self._mail)
         if rng.random() < 0.5:
             raw = fuzzing.changed(rng, [raw])[: 256 * 1024]
@@ -194,11 +199,11 @@ class Storm:
         await self._call(rng, DELIVER, [request.SerializeToString()], name="client")
 
     async def _peer(self, rng: random.Random) -> None:
-        """Raft of another cluster, another node, another replica, or none at all."""
+        """Send Raft frames with a wrong cluster, node or replica ID, or with corrupt bytes."""
         ours, name = rng.random() < 0.5, rng.choice(("node-9", "node-1", "client"))
         hello = raft_pb2.Hello(
             cluster_id=self._targets.cluster_id if ours else "another",
-            from_node=rng.choice((2, 3, 9)),  # never whose certificate it is
+            from_node=rng.choice((2, 3, 9)),  # This is never the node of the certificate.
             to_node=rng.randrange(5),
             session=rng.getrandbits(63),
         )
@@ -246,17 +251,17 @@ class Storm:
             self._channels[port, name] = open_channel(address, shown, own)
         return self._channels[port, name]
 
-    # ---- connections
+    # ---- Malformed connections -------------------------------------------------------------------
 
     async def _raw_bytes(self, rng: random.Random) -> None:
-        """What is no TLS, or begins like it."""
+        """Send random bytes that are not TLS, or that only start like TLS."""
         start = rng.choice(
             (b"", b"\x16\x03\x01", b"\x16\x03\x03\x02\x00\x01", b"GET / HTTP/1.1\r\n")
         )
         await self._throw(rng, start + rng.randbytes(rng.choice((0, 1, 50, 5_000))), None)
 
     async def _half_spoken_http2(self, rng: random.Random) -> None:
-        """Behind a good certificate: frames of any kind, and cut off anywhere."""
+        """Connect with a valid certificate, and send an arbitrary or truncated HTTP/2 frame."""
         name = rng.choice(("client", "node-9"))
         session = hostile_ports.tls(self._targets.certs, name)
         said = rng.choice(hostile_ports.over_http2(rng.randbytes(rng.choice((0, 8, 300)))))
@@ -271,7 +276,7 @@ class Storm:
         await self._throw(rng, said, None, rng.choice(list(self._targets.http)))
 
     async def _without_certificate(self, rng: random.Random) -> None:
-        """No certificate at all, and calls in plain text."""
+        """Make a call without a client certificate, either over TLS or in plaintext."""
         address = rng.choice(list(self._targets.grpc.values()))
         if rng.random() < 0.5:
             authority = grpc.ssl_channel_credentials((self._targets.certs / "ca.pem").read_bytes())
@@ -283,7 +288,7 @@ class Storm:
             code, details = await _answer(channel, "/grpc.health.v1.Health/Check", [b""], ())
         self.tally.answered[f"{code.name} (no certificate)"] += 1
         if code is grpc.StatusCode.OK:
-            self.tally.unclear.append(f"{address} lets everybody in: {details}")
+            self.tally.unclear.append(f"{address} accepted a call without a certificate: {details}")
 
     async def _throw(
         self, rng: random.Random, said: bytes, session: ssl.SSLContext | None, address: str = ""
@@ -304,7 +309,7 @@ async def _answer(
     messages: Sequence[bytes],
     metadata: Sequence[tuple[str, str | bytes]],
 ) -> tuple[grpc.StatusCode, str]:
-    untyped: Any = channel  # its stubs know neither bytes as they are nor EOF
+    untyped: Any = channel  # gRPC's type stubs allow neither raw bytes nor EOF.
     call = untyped.stream_stream(path)(iter(messages), timeout=CALL_S_MAX, metadata=tuple(metadata))
     try:
         if await call.read():
@@ -313,14 +318,14 @@ async def _answer(
     except grpc.aio.AioRpcError as error:
         return error.code(), error.details() or ""
     except (asyncio.InvalidStateError, grpc.aio.UsageError):
-        return grpc.StatusCode.CANCELLED, "ended while it was sent"
+        return grpc.StatusCode.CANCELLED, "the call ended while the request was being sent"
     finally:
         with suppress(asyncio.InvalidStateError):
             call.cancel()
 
 
 def _message_fields(method: MethodDescriptor) -> list[int]:
-    """Numbers of the fields that hold messages, as far as they fit a tag of one byte."""
+    """Return the numbers of the request's message fields whose tag fits in one byte."""
     numbers = [each.number for each in method.input_type.fields if each.message_type is not None]
     return [each for each in numbers if each < 16] or [1]
 

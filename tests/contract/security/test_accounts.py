@@ -1,5 +1,6 @@
-"""A certificate that is limited to accounts: at every call, on both ports, directly and in streams
-and batches, it gets at those and at no other.
+"""Tests that a certificate with account patterns can access only the matching accounts.
+
+They cover every RPC on both the node and the router, including streams and batches.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(180)
 OWN, OTHER = "team-ada", "board-ada"
 BOTH_PORTS = pytest.mark.parametrize("port", ["node", "router"])
 NOT_ALLOWED = error_pb2.ERROR_REASON_ACCOUNT_NOT_ALLOWED
-# Calls of a service that are about nobody's account, and open to all.
+# The RPCs under these prefixes concern no account, so every caller may use them.
 OPEN = ("/mailraft.v1.ClusterService/", "/grpc.")
-REFUSED = ("is limited to other accounts", "is about all accounts")
-# Their answers are told part by part.
+REFUSED = ("does not allow access to this account", "covers all accounts")
+# These RPCs return a separate result for each item, and have their own tests.
 IN_PARTS = {
     "/mailraft.v1.MessageService/DeliverMessages",
     "/mailraft.v1.BatchService/Execute",
@@ -42,7 +43,7 @@ IN_PARTS = {
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports]:
-    """A node and a router, two accounts, and a certificate for one of them."""
+    """Start a node and a router with two accounts, and issue a certificate for only one of them."""
     async with serving(tmp_path_factory.mktemp("accounts")) as both:
         authority.issue(both.certs, "team", Role.SERVICE, accounts=["team-*", "*@team.example"])
         async with AsyncClient(both.addresses["router"], certs=both.certs, name="client") as all_:
@@ -52,14 +53,18 @@ async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports
 
 
 def filled(kind: Any, account_id: str) -> Iterator[bytes]:
-    """Requests of a kind that name an account wherever they can."""
+    """Yield serialized requests of a type that have the account ID in every field that can hold
+    it.
+    """
     known: dict[str, str | bytes] = {"account_id": account_id, "request_id": request_ids.next()}
     for choice in range(3):
         yield Filling(b"x", account_id, known, choice).message(kind).SerializeToString()
 
 
 async def told(ports: Ports, port: str, path: str, kind: Any, account_id: str) -> set[str]:
-    """How the limited certificate is answered."""
+    """Call an RPC for an account with the limited certificate, and return the resulting
+    statuses.
+    """
     found = set()
     shown = Credentials(ports.certs, "team")
     async with open_channel(ports.addresses[port], shown) as channel:
@@ -69,8 +74,8 @@ async def told(ports: Ports, port: str, path: str, kind: Any, account_id: str) -
 
 
 @BOTH_PORTS
-async def test_every_call(ports: Ports, port: str) -> None:
-    """All that a service may call: another's account is refused, its own is not."""
+async def test_every_rpc_denies_other_accounts(ports: Ports, port: str) -> None:
+    """Every RPC that a service may call denies other accounts and allows the certificate's own."""
     looked_at = 0
     for path, method in methods():
         if Role.SERVICE not in TABLE.get(path, ()) or path in IN_PARTS:
@@ -81,7 +86,8 @@ async def test_every_call(ports: Ports, port: str) -> None:
         looked_at += 1
         for account_id in (OTHER, "", "Team-ada", "xteam-ada", "ada@team.example.org"):
             answers = await told(ports, port, path, method.input_type, account_id)
-            if path.endswith("/UploadBlob"):  # one that begins with a chunk is none
+            # An upload that starts with a chunk is simply invalid.
+            if path.endswith("/UploadBlob"):
                 answers = {each for each in answers if not each.startswith("INVALID_ARGUMENT")}
                 assert answers
             for each in answers:
@@ -95,7 +101,7 @@ async def test_every_call(ports: Ports, port: str) -> None:
 
 
 def mail(*accounts: str) -> delivery_pb2.Delivery:
-    """A small one."""
+    """Return a delivery of a small message to the given accounts."""
     return delivery_pb2.Delivery(
         request_id=request_ids.next(),
         content=delivery_pb2.Content(raw=b"Subject: hello\r\n\r\nbody"),
@@ -104,7 +110,7 @@ def mail(*accounts: str) -> delivery_pb2.Delivery:
 
 
 async def call(ports: Ports, port: str, path: str, request: Any, answered: Any) -> Any:
-    """The answer to a request with the limited certificate."""
+    """Send a request with the limited certificate, and return the parsed response."""
     shown = Credentials(ports.certs, "team")
     async with open_channel(ports.addresses[port], shown) as channel:
         untyped: Any = channel
@@ -113,8 +119,10 @@ async def call(ports: Ports, port: str, path: str, request: Any, answered: Any) 
 
 
 @BOTH_PORTS
-async def test_of_a_delivery_each_recipient(ports: Ports, port: str) -> None:
-    """Those that are allowed get it, the others are answered in their places, and get nothing."""
+async def test_delivery_checks_each_recipient(ports: Ports, port: str) -> None:
+    """Allowed recipients receive the message, and each other recipient gets an error in its
+    position.
+    """
     request = delivery_pb2.DeliverMessagesRequest(
         deliveries=[mail(OTHER), mail(OTHER, OWN, "board-2"), mail(), mail(OWN)]
     )
@@ -132,8 +140,8 @@ async def test_of_a_delivery_each_recipient(ports: Ports, port: str) -> None:
 
 
 @BOTH_PORTS
-async def test_of_a_batch_each_item(ports: Ports, port: str) -> None:
-    """Whatever an item asks for."""
+async def test_batch_checks_each_item(ports: Ports, port: str) -> None:
+    """A batch item of any type is denied for another account, and the other items still succeed."""
     field = batch_pb2.BatchItem.DESCRIPTOR.oneofs_by_name["request"].fields
     for account_id in (OTHER, OWN):
         request = batch_pb2.ExecuteRequest()
@@ -156,8 +164,10 @@ async def test_of_a_batch_each_item(ports: Ports, port: str) -> None:
 
 
 @BOTH_PORTS
-async def test_of_a_watch_each_account(ports: Ports, port: str) -> None:
-    """A subscription to another's account ends, the stream goes on with those that are allowed."""
+async def test_watch_checks_each_account(ports: Ports, port: str) -> None:
+    """A subscription to another account is ended, while the stream continues for allowed
+    accounts.
+    """
     shown = Credentials(ports.certs, "team")
     async with open_channel(ports.addresses[port], shown) as channel:
         untyped: Any = channel
@@ -175,8 +185,8 @@ async def test_of_a_watch_each_account(ports: Ports, port: str) -> None:
     assert found[OWN].change.subscribed
 
 
-async def test_an_upload_and_a_client_of_ours(ports: Ports) -> None:
-    """Through the router and directly: reads that a client joins do not spoil each other."""
+async def test_client_uploads_and_batched_reads_are_checked(ports: Ports) -> None:
+    """Uploads are checked, and a denied read does not fail other reads in the same client batch."""
     large = b"Subject: large\r\n\r\n".ljust(2_000_000, b"x")
     for direct in (True, False):
         async with AsyncClient(
@@ -192,8 +202,10 @@ async def test_an_upload_and_a_client_of_ours(ports: Ports) -> None:
             assert not any(isinstance(each, BaseException) for each in told[1::2])
 
 
-async def test_only_a_service_is_limited(ports: Ports) -> None:
-    """A pattern that makes no sense, or in a certificate of another role, gives no certificate."""
+async def test_only_valid_service_certificates_can_be_limited(ports: Ports) -> None:
+    """No certificate is issued with an invalid account pattern, or with patterns for another
+    role.
+    """
     for accounts in (["a*b*"], [""], ["x" * 256]):
         with pytest.raises(CertificateError):
             authority.issue(ports.certs, "strange", Role.SERVICE, accounts=accounts)

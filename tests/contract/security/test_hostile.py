@@ -21,7 +21,7 @@ ACCOUNTS = ("ada", "bob")
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports]:
-    """A node and a router with two accounts."""
+    """Start a node and a router with two accounts."""
     async with serving(tmp_path_factory.mktemp("hostile")) as both:
         async with client(both) as everybody:
             for account_id in ACCOUNTS:
@@ -30,19 +30,21 @@ async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports
 
 
 def client(ports: Ports) -> AsyncClient:
-    """Who means well."""
+    """Return a well-behaved client that connects through the router."""
     return AsyncClient(ports.addresses["router"], certs=ports.certs, name="client")
 
 
 def targets(ports: Ports) -> Targets:
-    """Both ports."""
+    """Return the gRPC ports of the node and the router as the targets of the fuzzer."""
     return Targets(ports.addresses, [], ports.certs, "nobody's", ACCOUNTS)
 
 
 async def test_every_malformed_call_gets_a_clear_error(
     ports: Ports, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """No handler falls over, and who means well is served afterwards."""
+    """No handler crashes on a malformed call, and a well-behaved client is still served
+    afterwards.
+    """
     async with Storm(targets(ports), seed=1) as storm:
         tally = await storm.run(CALLS)
     print(tally)
@@ -55,10 +57,8 @@ async def test_every_malformed_call_gets_a_clear_error(
         assert await everybody.fetch_body("calm", receipt.recipients[0].message_id) == raw
 
 
-async def test_a_handler_that_falls_over_would_be_seen(
-    ports: Ports, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """With one check taken out: what cannot be parsed is no clear answer any more."""
+async def test_handler_crash_is_detected(ports: Ports, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With the check for unparsable requests removed, the fuzzer reports unexpected errors."""
 
     def unchecked(method: Any, raw: bytes) -> Any:
         return method._deserialize(raw)

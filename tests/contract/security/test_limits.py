@@ -1,5 +1,6 @@
-"""Limits against abuse, one test each, on both ports: who goes beyond is told so, or let go; who
-does not is served meanwhile.
+"""Tests of the limits that protect nodes and routers from abusive callers.
+
+A caller that exceeds a limit is rejected or disconnected, while other callers are still served.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ DEADLINE_S = 20.0
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports]:
-    """A node and a router with low limits."""
+    """Start a node and a router with low per-caller limits."""
     async with serving(tmp_path_factory.mktemp("limits"), LOW, connections_max=32) as both:
         async with AsyncClient(both.addresses["router"], certs=both.certs, name="admin") as admin:
             await admin.create_account(ACCOUNT)
@@ -55,7 +56,10 @@ async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports
 
 
 def opened(ports: Ports, port: str, name: str = "") -> Any:
-    """A channel, of a caller of its own; its stubs do not know bytes as they are."""
+    """Open a channel with its own connection and, unless `name` is given, a new caller identity.
+
+    The result is untyped because gRPC's type stubs do not allow raw bytes as requests.
+    """
     if not name:
         name = f"caller-{next(_numbers)}"
         authority.issue(ports.certs, name, Role.SERVICE)
@@ -64,20 +68,20 @@ def opened(ports: Ports, port: str, name: str = "") -> Any:
 
 
 async def told(call: Any) -> errors.MailraftError:
-    """How it is refused."""
+    """Await a call that must fail, and return its error."""
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await call
     return errors.from_rpc_error(refused.value)
 
 
 async def others_are_served(ports: Ports, port: str) -> None:
-    """A caller with another name."""
+    """Assert that a caller with a different certificate is still served."""
     async with opened(ports, port, "admin") as channel:
         assert await channel.unary_unary(MAP)(b"", timeout=DEADLINE_S)
 
 
 async def until_refused(call: Any, times: int) -> tuple[int, errors.MailraftError | None]:
-    """How often it passed, and why it then did not."""
+    """Repeat a call until it fails, and return the number of successes and the error, if any."""
     for passed in range(times):
         try:
             await call()
@@ -86,12 +90,12 @@ async def until_refused(call: Any, times: int) -> tuple[int, errors.MailraftErro
     return times, None
 
 
-# ---- rates ---------------------------------------------------------------------------------------
+# ---- Rate limits ---------------------------------------------------------------------------------
 
 
 @BOTH_PORTS
-async def test_calls_in_a_second(ports: Ports, port: str) -> None:
-    """A burst passes, then RATE_LIMITED with a delay, after which it is served again."""
+async def test_call_rate_is_limited(ports: Ports, port: str) -> None:
+    """After a burst, calls fail with RATE_LIMITED, and succeed again after the retry delay."""
     async with opened(ports, port) as channel:
         passed, refused = await until_refused(
             lambda: channel.unary_unary(MAP)(b"", timeout=DEADLINE_S), 5_000
@@ -105,8 +109,8 @@ async def test_calls_in_a_second(ports: Ports, port: str) -> None:
 
 
 @BOTH_PORTS
-async def test_items_of_batches_are_calls(ports: Ports, port: str) -> None:
-    """A batch is no way around."""
+async def test_batch_items_count_as_calls(ports: Ports, port: str) -> None:
+    """Each item of a batch counts toward the call rate, so batching does not bypass the limit."""
     item = batch_pb2.BatchItem(get_account=account_pb2.GetAccountRequest(account_id=ACCOUNT))
     batch = batch_pb2.ExecuteRequest(items=[item] * 64).SerializeToString()
     async with opened(ports, port) as channel:
@@ -119,8 +123,8 @@ async def test_items_of_batches_are_calls(ports: Ports, port: str) -> None:
 
 
 @BOTH_PORTS
-async def test_recipients_in_a_second(ports: Ports, port: str) -> None:
-    """However few the calls are."""
+async def test_recipient_rate_is_limited(ports: Ports, port: str) -> None:
+    """The number of recipients per second is limited, even if they arrive in few calls."""
     recipients = [delivery_pb2.Recipient(account_id=f"nobody-{each}") for each in range(300)]
     request = delivery_pb2.DeliverMessagesRequest(
         deliveries=[
@@ -142,8 +146,10 @@ async def test_recipients_in_a_second(ports: Ports, port: str) -> None:
 
 
 @BOTH_PORTS
-async def test_bytes_in_a_second(ports: Ports, port: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of requests that are no good, too: they are counted before they are parsed."""
+async def test_byte_rate_is_limited(
+    ports: Ports, port: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Request bytes are counted before parsing, so invalid requests also use up the byte rate."""
     real, began_s = Bucket.wait_s, time.monotonic()
 
     def within_an_instant(bucket: Bucket, now_s: float) -> float:
@@ -155,17 +161,17 @@ async def test_bytes_in_a_second(ports: Ports, port: str, monkeypatch: pytest.Mo
         found = [
             await told(channel.unary_unary(GET)(request, timeout=DEADLINE_S)) for _ in range(12)
         ]
-        # The sixth takes the last of two seconds' bytes.
+        # The sixth request empties the bucket, which holds the bytes of two seconds.
         assert [*map(type, found)] == [errors.BadFieldError] * 6 + [errors.RateLimitedError] * 6
         await others_are_served(ports, port)
 
 
-# ---- what is open at once ------------------------------------------------------------------------
+# ---- Concurrency limits --------------------------------------------------------------------------
 
 
 @BOTH_PORTS
-async def test_calls_at_once(ports: Ports, port: str) -> None:
-    """Those count too whose request has not come yet."""
+async def test_concurrent_calls_are_limited(ports: Ports, port: str) -> None:
+    """Open calls count toward the concurrency limit even before their request has arrived."""
     async with opened(ports, port) as channel:
         silent = [channel.stream_unary(GET)(timeout=DEADLINE_S) for _ in range(LOW.calls_max)]
         await asyncio.gather(*(each.wait_for_connection() for each in silent))
@@ -181,8 +187,8 @@ async def test_calls_at_once(ports: Ports, port: str) -> None:
 
 
 @BOTH_PORTS
-async def test_streams_at_once(ports: Ports, port: str) -> None:
-    """Watches that stay open; calls have a bound of their own."""
+async def test_concurrent_streams_are_limited(ports: Ports, port: str) -> None:
+    """Open streams have their own limit, and reaching it does not block unary calls."""
     request = change_pb2.WatchRequest(account_id=ACCOUNT, subscribe=change_pb2.WatchSubscribe())
     async with opened(ports, port) as channel:
         streams = [channel.stream_stream(WATCH)(timeout=DEADLINE_S) for _ in range(LOW.streams_max)]
@@ -198,12 +204,12 @@ async def test_streams_at_once(ports: Ports, port: str) -> None:
             each.cancel()
 
 
-# ---- sizes ---------------------------------------------------------------------------------------
+# ---- Size limits ---------------------------------------------------------------------------------
 
 
 @BOTH_PORTS
-async def test_sizes_of_messages_and_metadata(ports: Ports, port: str) -> None:
-    """Those that are too large are refused, and the connection goes on."""
+async def test_message_and_metadata_sizes_are_limited(ports: Ports, port: str) -> None:
+    """An oversized request or oversized metadata is rejected, and the connection stays usable."""
     large = b"x" * (limits.RPC_MAX_BYTES + credentials.MESSAGE_ROOM_BYTES + 1)
     own = (("grpc.max_send_message_length", -1), ("grpc.max_metadata_size", 1 << 20))
     shown = Credentials(ports.certs, "client")
@@ -221,14 +227,14 @@ async def test_sizes_of_messages_and_metadata(ports: Ports, port: str) -> None:
         assert await untyped.unary_unary(MAP)(b"", timeout=DEADLINE_S)
 
 
-# ---- slow senders --------------------------------------------------------------------------------
+# ---- Slow senders --------------------------------------------------------------------------------
 
 
 @BOTH_PORTS
-async def test_a_request_that_does_not_come(
+async def test_missing_request_times_out(
     ports: Ports, port: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its call is ended, whatever deadline it set itself."""
+    """The server ends a call whose request does not arrive, regardless of the caller's deadline."""
     monkeypatch.setattr(incoming, "RECEIVE_S", 0.5)
     async with opened(ports, port) as channel:
         began_s = time.monotonic()
@@ -238,10 +244,10 @@ async def test_a_request_that_does_not_come(
 
 
 @BOTH_PORTS
-async def test_an_upload_that_trickles(
+async def test_slow_upload_times_out(
     ports: Ports, port: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A byte now and then keeps no upload open."""
+    """A client cannot keep an upload open by sending one byte at a time."""
     monkeypatch.setattr(incoming, "UPLOAD_SLOW_S", 0.5)
     header = blob_pb2.UploadHeader(
         account_id=ACCOUNT,
@@ -269,8 +275,8 @@ async def test_an_upload_that_trickles(
         await admin.append(ACCOUNT, [b"Subject: large\r\n\r\n".ljust(1_500_000, b"x")])
 
 
-async def test_a_handshake_that_does_not_come(ports: Ports) -> None:
-    """Neither TLS, nor behind it the first words of HTTP/2."""
+async def test_incomplete_handshake_times_out(ports: Ports) -> None:
+    """The server closes a connection that completes neither the TLS nor the HTTP/2 handshake."""
 
     async def silent(address: str, say: bytes, session: ssl.SSLContext | None) -> float:
         host, number = split_address(address)
@@ -298,12 +304,14 @@ async def test_a_handshake_that_does_not_come(ports: Ports) -> None:
     assert max(waits) < 3 * credentials.HANDSHAKE_MAX_MS / 1000
 
 
-# ---- connections ---------------------------------------------------------------------------------
+# ---- Connections ---------------------------------------------------------------------------------
 
 
 @BOTH_PORTS
-async def test_connections(ports: Ports, port: str) -> None:
-    """Beyond the limit they are closed; those that are open go on, and what ends makes room."""
+async def test_connections_are_limited(ports: Ports, port: str) -> None:
+    """Connections beyond the limit are closed, open ones keep working, and closing one frees a
+    slot.
+    """
     async with opened(ports, port) as channel:
         assert await channel.unary_unary(MAP)(b"", timeout=DEADLINE_S)
         host, number = split_address(ports.addresses[port])
@@ -311,7 +319,7 @@ async def test_connections(ports: Ports, port: str) -> None:
         try:
             await asyncio.sleep(0.5)
             refused = None
-            for _ in range(10):  # until all of those before it were looked at
+            for _ in range(10):  # Retry until the server has accepted all earlier connections.
                 async with opened(ports, port) as late:
                     _, refused = await until_refused(
                         lambda late=late: late.unary_unary(MAP)(b"", timeout=1.0), 1
@@ -329,7 +337,7 @@ async def test_connections(ports: Ports, port: str) -> None:
 
 
 def frames(raw: bytes) -> Iterator[tuple[int, bytes]]:
-    """Kinds and payloads of HTTP/2 frames (RFC 9113 section 4.1)."""
+    """Yield the type and payload of each HTTP/2 frame in a byte string (RFC 9113 section 4.1)."""
     while len(raw) >= 9:
         size_bytes = int.from_bytes(raw[:3])
         yield raw[3], raw[9 : 9 + size_bytes]
@@ -339,7 +347,9 @@ def frames(raw: bytes) -> Iterator[tuple[int, bytes]]:
 async def spoken(
     address: str, folder: Path, say: bytes, within_s: float
 ) -> list[tuple[int, bytes]]:
-    """Frames that come back, until nothing does any more."""
+    """Send bytes on a new HTTP/2 connection, and return the frames received until close or
+    timeout.
+    """
     host, number = split_address(address)
     reader, writer = await asyncio.open_connection(
         host, number, ssl=tls(folder, "client"), server_hostname="mailraft"
@@ -357,8 +367,8 @@ async def spoken(
 
 
 @BOTH_PORTS
-async def test_what_a_connection_may_do_is_told_at_its_start(ports: Ports, port: str) -> None:
-    """SETTINGS: streams at once (3), bytes of headers (6)."""
+async def test_settings_frame_announces_limits(ports: Ports, port: str) -> None:
+    """The server's SETTINGS frame announces the stream limit (ID 3) and the header limit (ID 6)."""
     heard = await spoken(ports.addresses[port], ports.certs, b"", 1.0)
     settings = next(payload for kind, payload in heard if kind == 4)
     told_there = {
@@ -370,8 +380,8 @@ async def test_what_a_connection_may_do_is_told_at_its_start(ports: Ports, port:
 
 
 @BOTH_PORTS
-async def test_pings(ports: Ports, port: str) -> None:
-    """Who pings on and on is sent away (GOAWAY, ENHANCE_YOUR_CALM)."""
+async def test_ping_flood_is_disconnected(ports: Ports, port: str) -> None:
+    """A client that pings continuously is disconnected with GOAWAY and ENHANCE_YOUR_CALM."""
     ping = b"\x00\x00\x08\x06\x00\x00\x00\x00\x00" + b"abcdefgh"
     heard = await spoken(ports.addresses[port], ports.certs, ping * 200, 5.0)
     assert [payload[4:8] for kind, payload in heard if kind == 7] == [b"\x00\x00\x00\x0b"]

@@ -1,4 +1,4 @@
-"""What is logged, whatever goes wrong: no word of a mail, and of an account a keyed hash only."""
+"""Tests that logs never contain message content, and identify accounts only by a keyed hash."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from three_nodes import Nodes, until
 
 KEY = b"sixteen bytes or more"
 ACCOUNT, ABSENT, OTHER = "ada.lovelace@example.org", "nobody.here@example.org", "ch.babbage"
-# Each in a place of its own; each must be nowhere in the log.
+# Each secret is used in a different field, and none of them may appear in the log.
 SECRETS = {
     "subject": "quarterlyfigures",
     "body": "thepasswordisxyzzy",
@@ -44,7 +44,9 @@ RAW = (
 
 @pytest.fixture
 def log_file(tmp_path: Path) -> Iterator[Path]:
-    """Everything that processes log, as they do, down to debug."""
+    """Send the log output of this process to a file, in the production format at the debug
+    level.
+    """
     root, before = logging.getLogger(), logging.getLogger().handlers[:]
     level = root.level
     path = tmp_path / "all.log"
@@ -58,10 +60,10 @@ def log_file(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.timeout(120)
-async def test_logs_tell_nothing_of_mail(
+async def test_logs_contain_no_private_data(
     log_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With every call slow, refusals of all kinds, a bug within, a lost leader, and a router."""
+    """Logs reveal nothing private during slow calls, rejections, internal errors and a failover."""
     monkeypatch.setattr("mailraft.wire.server.slow_log.LINES_PER_S_MAX", 10_000)
     nodes = Nodes(tmp_path / "nodes", slow_call_ms=1)
     for number in (1, 2, 3):
@@ -100,15 +102,17 @@ def _judge(text: str) -> None:
         assert secret.lower() not in text.lower(), what
     lines: list[dict[str, Any]] = [json.loads(line) for line in text.splitlines()]
     incidents = [str(each["event"]) for each in lines if "incident" in str(each["event"])]
-    assert any("AccountService/GetAccount" in each for each in incidents), "of the router"
-    assert any("BlobService.GetBlob" in each for each in incidents), "of a node"
+    assert any("AccountService/GetAccount" in each for each in incidents), (
+        "the router logged no incident"
+    )
+    assert any("BlobService.GetBlob" in each for each in incidents), "no node logged an incident"
     slow = [each for each in lines if each["event"] == "slow call"]
     assert len({each["method"] for each in slow}) >= 5
     assert pseudonym(ACCOUNT, KEY) in {each.get("account") for each in slow}
 
 
 async def _use(mail: AsyncClient, *, again: bool) -> None:
-    """What a day brings, and its mistakes."""
+    """Perform typical operations and typical mistakes, with a secret in every field."""
     if not again:
         for account in (ACCOUNT, OTHER):
             await mail.create_account(account, attributes={"note": SECRETS["attribute"]})
@@ -126,7 +130,7 @@ async def _use(mail: AsyncClient, *, again: bool) -> None:
     only = search_pb2.MessageFilter(text=search_pb2.TextMatch(value=SECRETS["looked for"]))
     await mail.search_messages(ACCOUNT, only)
     with pytest.raises(errors.MailraftError):
-        await mail.list_messages(ACCOUNT, SECRETS["mailbox"])  # no id
+        await mail.list_messages(ACCOUNT, SECRETS["mailbox"])  # A name is not a valid mailbox ID.
     with pytest.raises(errors.MailraftError):
         await mail.list_messages(ACCOUNT, page_token=SECRETS["looked for"])
 

@@ -1,4 +1,4 @@
-"""Who gets in, and what each role may call: by the table, on every port of real servers."""
+"""Tests of authentication and of the access table, against a real node and a real router."""
 
 from __future__ import annotations
 
@@ -39,27 +39,30 @@ NAMES = {
     Role.OPERATOR: "admin",
     Role.AUDITOR: "auditor",
 }
-REFUSAL_S = 30.0  # comes at once, unless the machine is busy
+REFUSAL_S = 30.0  # A denial is immediate, but the machine may be busy.
 CALLS_AT_ONCE = 16
 MAP = "/mailraft.v1.ClusterService/GetClusterMap"
 SETTINGS = "/mailraft.v1.AdminService/GetSettings"
-NOT_FOR_ROLE = "is not for the role"
+NOT_FOR_ROLE = "may not call"
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports]:
-    """A node and a router."""
+    """Start a node and a router."""
     async with serving(tmp_path_factory.mktemp("roles")) as both:
         yield both
 
 
-async def test_every_call_is_in_the_table() -> None:
-    """And nothing else is."""
+async def test_access_table_matches_the_rpcs() -> None:
+    """The access table has an entry for every RPC, and no other entries."""
     assert sorted(path for path, _ in methods()) == sorted(TABLE)
 
 
-async def test_each_role_may_call_what_the_table_says(ports: Ports) -> None:
-    """On both ports, all cells; the matrix is printed (-s)."""
+async def test_access_table_is_enforced(ports: Ports) -> None:
+    """Both servers allow each role exactly the RPCs in the table.
+
+    Run with -s to print the matrix.
+    """
     at_once = asyncio.Semaphore(CALLS_AT_ONCE)
     cells: dict[tuple[str, str, Role], str] = {}
 
@@ -78,7 +81,7 @@ async def test_each_role_may_call_what_the_table_says(ports: Ports) -> None:
         print(f"{path[1:]:<58}", *(f"{'/'.join(both):<8}" for both in zip(*rows, strict=True)))
     for (port, path, role), told in cells.items():
         if port == "router" and ".internal." in path:
-            assert told.startswith("UNIMPLEMENTED"), path  # it serves none of these
+            assert told.startswith("UNIMPLEMENTED"), path  # A router serves no internal RPCs.
             continue
         refused = told.startswith("PERMISSION_DENIED") and NOT_FOR_ROLE in told
         assert refused is (role not in TABLE[path]), (port, path, role, told)
@@ -90,13 +93,18 @@ def _cell(told: str) -> str:
     return "no" if NOT_FOR_ROLE in told else "yes"
 
 
-async def test_only_a_router_speaks_for_another(ports: Ports) -> None:
-    """And what it speaks for must be allowed as well; nobody gains by saying who they are."""
+async def test_only_a_router_can_forward_a_principal(ports: Ports) -> None:
+    """Only a router may call on behalf of another principal, and that principal's role is
+    checked.
+    """
     operator = (PRINCIPAL_KEY, "operator/admin")
     for role, name in NAMES.items():
         async with open_channel(ports.addresses["node"], Credentials(ports.certs, name)) as channel:
             told = await answer(channel, SETTINGS, operator, within_s=REFUSAL_S)
-            assert ("for a router to set" not in told) is (role is Role.ROUTER), (role, told)
+            assert ("may be set only by a router" not in told) is (role is Role.ROUTER), (
+                role,
+                told,
+            )
             if role is Role.ROUTER:
                 assert "PERMISSION_DENIED" not in told
                 for other in ("service/client", "nobody/x", ""):
@@ -106,8 +114,8 @@ async def test_only_a_router_speaks_for_another(ports: Ports) -> None:
                     assert told.startswith("PERMISSION_DENIED"), other
 
 
-async def test_no_other_certificate_gets_in(ports: Ports, tmp_path: Path) -> None:
-    """None, an expired one, one of another authority, one without a role: on every port."""
+async def test_invalid_certificates_cannot_connect(ports: Ports, tmp_path: Path) -> None:
+    """Missing, expired and foreign certificates, and plaintext, are rejected on every port."""
     foreign = tmp_path / "foreign"
     authority.ensure(foreign, authority.names_of([1]))
     (foreign / "ca.pem").write_bytes((ports.certs / "ca.pem").read_bytes())
@@ -129,10 +137,8 @@ async def test_no_other_certificate_gets_in(ports: Ports, tmp_path: Path) -> Non
                 assert told.split()[0] in {"UNAVAILABLE", "DEADLINE_EXCEEDED"}, (port, kind, told)
 
 
-async def test_a_failed_handshake_leaves_a_line(
-    ports: Ports, capfd: pytest.CaptureFixture[str]
-) -> None:
-    """Of gRPC's own, on standard error, with the reason: nothing of ours sees it."""
+async def test_failed_handshake_is_logged(ports: Ports, capfd: pytest.CaptureFixture[str]) -> None:
+    """A failed TLS handshake never reaches mailraft, but gRPC logs its cause on standard error."""
     roots = grpc.ssl_channel_credentials((ports.certs / "ca.pem").read_bytes())
     override = (("grpc.ssl_target_name_override", "mailraft"),)
     for address in ports.addresses.values():
@@ -143,8 +149,8 @@ async def test_a_failed_handshake_leaves_a_line(
         assert "PEER_DID_NOT_RETURN_A_CERTIFICATE" in told
 
 
-async def test_a_certificate_is_of_one_role_of_ours(ports: Ports, tmp_path: Path) -> None:
-    """Signed by the authority, and yet: no OU, one that is no role, two, one within the name."""
+async def test_certificate_needs_exactly_one_role(ports: Ports, tmp_path: Path) -> None:
+    """A signed certificate is rejected unless it has exactly one valid role (OU) and one name."""
     unit, name = NameOID.ORGANIZATIONAL_UNIT_NAME, NameOID.COMMON_NAME
     for subject in (
         [(name, "x")],
@@ -160,7 +166,7 @@ async def test_a_certificate_is_of_one_role_of_ours(ports: Ports, tmp_path: Path
             async with open_channel(address, shown) as channel:
                 told = await answer(channel, MAP, within_s=REFUSAL_S)
             assert told.startswith("UNAUTHENTICATED"), (port, subject, told)
-            assert "names no role" in told
+            assert "needs one mailraft role" in told
     shown = signed(ports.certs, tmp_path, [(unit, "service"), (name, "x,OU=operator")])
     async with open_channel(ports.addresses["node"], shown) as channel:
         told = await answer(channel, SETTINGS, within_s=REFUSAL_S)
@@ -168,7 +174,9 @@ async def test_a_certificate_is_of_one_role_of_ours(ports: Ports, tmp_path: Path
 
 
 def signed(authority: Path, folder: Path, subject: list[tuple[x509.ObjectIdentifier, str]]) -> Any:
-    """Credentials with a certificate of any subject that the authority signed."""
+    """Return credentials with a certificate for an arbitrary subject, signed by the cluster's
+    CA.
+    """
     ca = x509.load_pem_x509_certificate((authority / "ca.pem").read_bytes())
     signer: Any = load_pem_private_key((authority / "ca.key").read_bytes(), None)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -191,8 +199,8 @@ def signed(authority: Path, folder: Path, subject: list[tuple[x509.ObjectIdentif
     return Credentials(folder, "strange")
 
 
-async def test_refusals_and_actions_are_audited(ports: Ports) -> None:
-    """With who, what and why; and no word of what was asked."""
+async def test_denials_and_operator_actions_are_audited(ports: Ports) -> None:
+    """The audit log records the caller, method and reason, but nothing from the request."""
     request = account_pb2.GetAccountRequest(account_id="somebody@example.org").SerializeToString()
     for name, path, body in (
         ("auditor", "/mailraft.v1.AccountService/GetAccount", request),
@@ -210,9 +218,10 @@ async def test_refusals_and_actions_are_audited(ports: Ports) -> None:
     assert "somebody" not in (ports.folder / "node.audit.jsonl").read_text()
 
 
-async def test_an_operator_who_reads_mail_is_audited(ports: Ports) -> None:
-    """On the port that was asked, alone, as a stream and in a batch; a service is not, whose work
-    it is, nor is an operator who reads no mail.
+async def test_operator_reads_are_audited(ports: Ports) -> None:
+    """An operator's message reads are audited in unary calls, streams and batches, on both ports.
+
+    Reads by a service, and operator calls that return no message content, are not audited.
     """
     batch = batch_pb2.ExecuteRequest()
     batch.items.add().get_blob.account_id = "somebody@example.org"
@@ -255,17 +264,18 @@ ACCOUNT_TAKEOVER_CALLS = (
 
 
 @pytest.mark.parametrize(("name", "outcome"), [("gateway", "refused"), ("client", "allowed")])
-async def test_account_management_is_refused_or_audited(
+async def test_account_management_is_denied_or_audited(
     ports: Ports, name: str, outcome: str
 ) -> None:
-    """A gateway is refused and a service is recorded, on both ports and also inside a batch."""
+    """Account management is denied to a gateway and audited for a service, also inside a batch."""
     batch = batch_pb2.ExecuteRequest()
     batch.items.add().get_account.account_id = "somebody@example.org"
     batch.items.add().delete_account.account_id = "somebody@example.org"
     calls = dict.fromkeys(ACCOUNT_TAKEOVER_CALLS, b"")
     calls["/mailraft.v1.BatchService/Execute"] = batch.SerializeToString()
     for port, address in ports.addresses.items():
-        (ports.folder / f"{port}.audit.jsonl").touch()  # the first record would create it
+        # Only the first entry would create the file.
+        (ports.folder / f"{port}.audit.jsonl").touch()
         async with open_channel(address, Credentials(ports.certs, name)) as channel:
             for path, request in calls.items():
                 before = len(ports.audited(port))
@@ -275,8 +285,8 @@ async def test_account_management_is_refused_or_audited(
                 assert (line["outcome"], line["caller"].partition("/")[2]) == (outcome, name)
 
 
-async def test_certificates_of_the_last_release_keep_their_roles() -> None:
-    """It called them client and admin."""
+async def test_old_role_names_are_accepted() -> None:
+    """Certificates with the old role names "client" and "admin" keep their permissions."""
     assert role_of("client") is Role.SERVICE
     assert role_of("admin") is Role.OPERATOR
     assert role_of("root") is None

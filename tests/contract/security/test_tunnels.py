@@ -1,4 +1,4 @@
-"""Each call in a tunnel is checked, limited and audited as one that came alone."""
+"""Tests that each call in a tunnel is authorized, limited and audited like a separate call."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ OF_ANOTHER = message_service_pb2.GetMessageRequest(account_id="board-ada").Seria
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ports]:
-    """A node and a router, and a certificate for some accounts."""
+    """Start a node and a router, and issue a certificate that is limited to some accounts."""
     async with serving(tmp_path_factory.mktemp("tunnel")) as both:
         authority.issue(both.certs, "team", Role.SERVICE, accounts=["team-*"])
         yield both
 
 
 async def carried(ports: Ports, port: str, name: str, *calls: tuple[str, bytes]) -> list[Any]:
-    """The kind of error of each call, one after the other in one tunnel; None: it has none."""
+    """Send calls one at a time through one tunnel, and return each call's error class or None."""
     found = []
     async with open_channel(ports.addresses[port], Credentials(ports.certs, name)) as channel:
         stub: Any = tunnel_pb2_grpc.TunnelServiceStub(channel)
@@ -49,8 +49,10 @@ async def carried(ports: Ports, port: str, name: str, *calls: tuple[str, bytes])
     return found
 
 
-async def test_only_unary_calls_of_the_own_role(ports: Ports, port: str) -> None:
-    """Of all that there are. Those get as far as their request, which is none."""
+async def test_tunnel_carries_only_allowed_unary_calls(ports: Ports, port: str) -> None:
+    """A tunnel accepts only the unary public RPCs of the caller's role, which then fail at
+    parsing.
+    """
     expected: dict[str, Any] = dict.fromkeys(
         ("", "/mailraft.v1.No/Such"), errors.UnimplementedError
     )
@@ -64,8 +66,10 @@ async def test_only_unary_calls_of_the_own_role(ports: Ports, port: str) -> None
     assert dict(zip(expected, found, strict=True)) == expected
 
 
-async def test_only_the_own_accounts_and_all_is_audited(ports: Ports, port: str) -> None:
-    """A refusal, and an operator who reads mail, under the name of the call itself."""
+async def test_tunneled_calls_are_account_checked_and_audited(ports: Ports, port: str) -> None:
+    """A denial and an operator's read in a tunnel are audited under the name of the inner
+    method.
+    """
     assert await carried(ports, port, "team", (GET, OF_ANOTHER)) == [errors.AccountNotAllowedError]
     await carried(ports, port, "admin", (GET, OF_ANOTHER))
     lines = [(each["caller"], each["method"], each["outcome"]) for each in ports.audited(port)]
@@ -75,8 +79,10 @@ async def test_only_the_own_accounts_and_all_is_audited(ports: Ports, port: str)
     ]
 
 
-async def test_its_calls_count_against_the_caller(tmp_path: Path, port: str) -> None:
-    """A batch of 256 uses up the calls of minutes."""
+async def test_tunneled_calls_are_rate_limited(tmp_path: Path, port: str) -> None:
+    """A tunneled batch of 256 items uses up the caller's rate limit, so the next call is
+    rejected.
+    """
     batch = batch_pb2.ExecuteRequest(items=[batch_pb2.BatchItem()] * 256).SerializeToString()
     call = "/mailraft.v1.BatchService/Execute", batch
     async with serving(tmp_path, CallerLimits(calls_per_s=2)) as limited:

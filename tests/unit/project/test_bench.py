@@ -1,4 +1,4 @@
-"""What the measurements share, what they report, and that docs/figures.md has a place for it."""
+"""Tests of the benchmark harness, the benchmark reports and their sections in docs/figures.md."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from bench.tradeoffs import Availability, Seen
 ROOT = figures.ROOT
 
 
-# ---- the runner and the page ---------------------------------------------------------------------
+# ---- The runner and docs/figures.md --------------------------------------------------------------
 
 
-def test_every_bench_has_a_target_and_can_be_run() -> None:
-    """`make NAME`, `python -m bench NAME`, and a main that takes options."""
+def test_every_benchmark_has_a_target_and_a_main() -> None:
+    """Every benchmark has a make target and a `main` function for `python -m bench NAME`."""
     [targets] = re.findall(r"^\.PHONY: (bulk .*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
     assert targets.split() == sorted(runner.BENCHES)
     for module, _ in runner.BENCHES.values():
         assert callable(import_module(f"bench.{module}").main)
 
 
-def test_a_section_is_replaced_and_nothing_else(tmp_path: Path) -> None:
-    """What explains the figures stays; a section that is not there is an error."""
+def test_writing_replaces_only_one_section(tmp_path: Path) -> None:
+    """Writing a section keeps the surrounding text, and an unknown section is an error."""
     page = tmp_path / "figures.md"
     page.write_text("a\n<!-- x -->\nold\n<!-- end -->\nb\n<!-- y -->\nother\n<!-- end -->\n")
     figures.write("x", ["new", "", *figures.table(["", "n"], [("row", "1")])], page)
@@ -45,8 +45,10 @@ def test_a_section_is_replaced_and_nothing_else(tmp_path: Path) -> None:
         figures.write("z", [], page)
 
 
-def test_the_page_has_a_section_for_each_bench_that_writes_one() -> None:
-    """None is left over, and each says by which command it was measured."""
+def test_page_has_one_section_per_benchmark() -> None:
+    """The page has exactly one section per reporting benchmark, and each section names its
+    command.
+    """
     sections = dict(re.findall(r"<!-- (\S+) -->\n`make ([a-z-]+)", figures.PAGE.read_text("utf-8")))
     writing = {
         name for name, (module, _) in runner.BENCHES.items() if "figures.write(" in _source(module)
@@ -61,11 +63,13 @@ def _source(module: str) -> str:
     return "".join(each.read_text("utf-8") for each in texts)
 
 
-# ---- tasks that call for some seconds ------------------------------------------------------------
+# ---- The load harness ----------------------------------------------------------------------------
 
 
-def test_a_percentile_is_a_value_that_was_seen() -> None:
-    """The smallest that at least this share of all do not pass."""
+def test_percentile_uses_nearest_rank() -> None:
+    """A percentile is the smallest sample that at least the given fraction of samples do not
+    exceed.
+    """
     assert [percentile([3.0, 1.0, 2.0, 4.0], share) for share in (0.5, 0.51, 1.0)] == [
         2.0,
         3.0,
@@ -75,7 +79,7 @@ def test_a_percentile_is_a_value_that_was_seen() -> None:
 
 
 async def test_every_unit_counts_once() -> None:
-    """Many tasks that end at the same time lose nothing of each other's count."""
+    """The harness counts every unit of work exactly once, even if many tasks finish together."""
     calls = 0
 
     async def call(_: int) -> int:
@@ -91,7 +95,7 @@ async def test_every_unit_counts_once() -> None:
 
 
 def failing(every: int) -> Callable[[int], Awaitable[int]]:
-    """A call of which one in `every` fails."""
+    """Return a fake call that raises OSError once in every `every` invocations."""
     calls = 0
 
     async def call(_: int) -> int:
@@ -105,8 +109,8 @@ def failing(every: int) -> Callable[[int], Awaitable[int]]:
     return call
 
 
-async def test_a_failed_call_is_no_unit_and_is_told() -> None:
-    """Errors that the client names are counted, others end the run."""
+async def test_failed_calls_are_counted_separately() -> None:
+    """Expected errors are counted as failures instead of work, and any other error ends the run."""
     done = await run(Work(4, failing(2)), 0.3, (OSError,))
     assert done.failed > 0
     assert abs(done.failed - done.units) <= 1
@@ -114,19 +118,19 @@ async def test_a_failed_call_is_no_unit_and_is_told() -> None:
         await run(Work(1, failing(2)), 60.0)
 
 
-async def test_filling_does_not_go_on_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Failed calls are tried again, but not without end: then the error comes out."""
+async def test_retries_while_filling_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Failed calls are retried only a limited number of times, and then the error is raised."""
     monkeypatch.setattr(harness, "FAILED_MAX", 50)
     assert await run_units(Work(2, failing(2)), 10, (OSError,)) >= 10
     with pytest.raises(ExceptionGroup):
         await run_units(Work(1, failing(1)), 1, (OSError,))
 
 
-# ---- make load -----------------------------------------------------------------------------------
+# ---- The load benchmark --------------------------------------------------------------------------
 
 
 def stats(name: str, took: dict[str, int], failed: int = 0) -> dict[str, object]:
-    """As locust writes them: rounded milliseconds as text."""
+    """Return request statistics in Locust's JSON format, with rounded milliseconds as keys."""
     return {
         "name": name,
         "num_requests": sum(took.values()),
@@ -138,14 +142,14 @@ def stats(name: str, took: dict[str, int], failed: int = 0) -> dict[str, object]
 
 @pytest.fixture
 def requests() -> list[Requests]:
-    """90 fast deliveries, 9 slow, 1 very slow; and fewer fetches, in another order."""
+    """Return statistics of 100 deliveries (90 fast, 9 slow, 1 very slow) and 10 fetches."""
     fetch = stats("fetch", {"5": 10})
     deliver = stats("deliver", {"900": 1, "10.0": 90, "200": 9})
     return read_requests(json.dumps([fetch, deliver]))
 
 
-def test_percentiles(requests: list[Requests]) -> None:
-    """The smallest latency that at least so many do not pass; the kinds with the most first."""
+def test_load_percentiles_and_order(requests: list[Requests]) -> None:
+    """Latency percentiles use the nearest rank, and the most frequent request type comes first."""
     deliver, fetch = requests
     assert (deliver.name, deliver.count, deliver.max_ms) == ("deliver", 100, 1_234.5)
     marks = [deliver.percentile_ms(share) for share in (0.5, 0.9, 0.91, 0.99, 0.999)]
@@ -154,14 +158,14 @@ def test_percentiles(requests: list[Requests]) -> None:
     assert Requests("none", 0, 0, 0.0, {}).percentile_ms(0.5) == 0
 
 
-def test_total(requests: list[Requests]) -> None:
-    """All kinds together."""
+def test_total_combines_all_request_types(requests: list[Requests]) -> None:
+    """The total of a run combines the counts and latencies of all request types."""
     total = Run(requests, {}, {}, 10.0, 4, 100).total
     assert (total.count, total.failed, total.percentile_ms(0.05)) == (110, 0, 5)
 
 
-def test_a_good_run_says_so(requests: list[Requests]) -> None:
-    """Its rate, its retries, and that each mail is there once."""
+def test_successful_run_is_reported(requests: list[Requests]) -> None:
+    """The report of a successful run has its rate, its retries, and that no message is missing."""
     run = Run(requests, {"client NOT_LEADER": 1_200, "user OVERLOADED": 3}, {}, 11.0, 4, 100)
     text = "\n".join(load.report(run))
     assert run.good
@@ -172,8 +176,8 @@ def test_a_good_run_says_so(requests: list[Requests]) -> None:
 
 
 @pytest.mark.parametrize(("failed", "found"), [(1, 100), (0, 99), (0, 101)])
-def test_a_bad_run_is_not_good(requests: list[Requests], failed: int, found: int) -> None:
-    """A request that failed, a mail that is lost or one that is there twice."""
+def test_failed_run_is_reported(requests: list[Requests], failed: int, found: int) -> None:
+    """A run fails if a request failed, or if a message was lost or duplicated."""
     some = read_requests(json.dumps([stats("list", {"1": 5}, failed)]))
     run = Run([*requests, *some], {}, {"list: no": failed}, 10.0, 4, found)
     text = "\n".join(load.report(run))
@@ -182,11 +186,11 @@ def test_a_bad_run_is_not_good(requests: list[Requests], failed: int, found: int
     assert f"Failures: {failed} × list: no." in text
 
 
-# ---- make scale, make tradeoffs ------------------------------------------------------------------
+# ---- The scale and tradeoffs benchmarks ----------------------------------------------------------
 
 
-def test_the_settings_vary_one_thing_each() -> None:
-    """Each once, and what shares a cluster together; large mails by few callers, to fit memory."""
+def test_scale_settings_are_distinct_and_grouped() -> None:
+    """Settings are distinct and grouped by cluster shape, and their messages fit in memory."""
     settings = list(scale.SETTINGS.values())
     assert len(set(settings)) == len(settings)
     shapes = [(each.nodes, each.shards) for each in settings]
@@ -196,7 +200,9 @@ def test_the_settings_vary_one_thing_each() -> None:
 
 
 def test_scale_reports_each_setting_and_cluster() -> None:
-    """Rates, latencies and processor time; idle nodes, smallest cluster first; bytes on disk."""
+    """The scale report has rates, latencies, CPU time, idle costs by cluster size and disk
+    usage.
+    """
     done = Done(units=3_000, took_s=2.0, p50_ms=12.4, p99_ms=99.0, client_cpu_s=1.0, failed=0)
     clusters = [scale.Cluster(10, 8, 4.6, 110.2, None), scale.Cluster(1, 8, 1.6, 114.0, 0.9)]
     lines = list(scale.report({"much": scale.Seen(done, 1.25, done, done)}, clusters))
@@ -206,7 +212,9 @@ def test_scale_reports_each_setting_and_cluster() -> None:
 
 
 def test_tradeoffs_reports_each_level() -> None:
-    """Percentiles by nearest rank, the median slice; of a fault a share and a silence."""
+    """The tradeoffs report has the latency, median rate and availability under faults of each
+    level.
+    """
     down = {"leader killed": Availability(asked=200, answered=150, silence_s=1.25)}
     seen = Seen([0.001] * 99 + [0.1], [100.0, 400.0, 300.0], down)
     lines = list(tradeoffs.report(dict.fromkeys((*tradeoffs.WRITES, *tradeoffs.READS), seen)))
@@ -215,17 +223,19 @@ def test_tradeoffs_reports_each_level() -> None:
     assert len(lines) == 12
 
 
-# ---- make placement ------------------------------------------------------------------------------
+# ---- The placement benchmark ---------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_the_figures_at_a_thousand_nodes(tmp_path: Path) -> None:
-    """Skew is bounded, a change moves its minimum, and the page says what a fresh run says."""
+def test_placement_at_a_thousand_nodes(tmp_path: Path) -> None:
+    """At 1,000 nodes, skew is bounded, changes move few replicas, and the page matches a fresh
+    run.
+    """
     simulations = [placement.simulate(size) for size in placement.SIZES]
     assert (simulations[0].size.nodes, simulations[0].size.shards) == (1_000, 16_384)
     for each in simulations:
-        # The smallest node has 8.2 leaders by weight at least: one more is a skew of 1.1.
+        # The smallest node's fair share is at least 8.2 leaders, so one more is a skew of 1.1.
         assert each.skew < 1.1
         assert each.leader_skew < 1.1
         for outcome in each.outcomes:
@@ -237,16 +247,16 @@ def test_the_figures_at_a_thousand_nodes(tmp_path: Path) -> None:
     fresh, text = tmp_path / "figures.md", figures.PAGE.read_text("utf-8")
     fresh.write_text(text, "utf-8")
     figures.write("placement", placement.report(simulations[0]), fresh)
-    assert fresh.read_text("utf-8") == text, "run `make placement` and read the difference"
+    assert fresh.read_text("utf-8") == text, "run `make placement` and review the difference"
 
 
-# ---- make micro, make bench-check ----------------------------------------------------------------
+# ---- The microbenchmarks -------------------------------------------------------------------------
 
 RECORDED = {"apply": 100.0, "engine": 40.0}
 
 
 class Slowed:
-    """A layer that does its work four times for what it says."""
+    """Wraps a microbenchmark so that it does its work four times but reports it once."""
 
     def __init__(self, layer: Observed) -> None:
         self._layer = layer
@@ -257,22 +267,20 @@ class Slowed:
         return await self._layer.run()
 
 
-def test_a_dearer_layer_fails_by_its_name() -> None:
-    """One that got cheaper, or dearer within the bound, does not."""
+def test_slower_layer_is_reported_by_name() -> None:
+    """A layer that exceeds the regression bound is reported, and one within the bound is not."""
     assert not regressions(RECORDED, {"apply": 100.0 * REGRESSED, "engine": 1.0})
     [line] = regressions(RECORDED, {"apply": 100.0 * REGRESSED + 1, "engine": 40.0})
     assert line.startswith("apply: 1.51 times")
 
 
-def test_a_layer_that_is_not_compared_fails() -> None:
-    """Renaming one, or leaving it out, is no way around the check."""
+def test_unmatched_layer_is_reported() -> None:
+    """A layer that was renamed or omitted is reported, so that it cannot escape the check."""
     assert len(regressions(RECORDED, {"apply": 100.0, "motor": 40.0})) == 2
 
 
-async def test_a_layer_that_was_slowed_is_seen() -> None:
-    """Measured, not made up: the same layer once as it is and once with its work done four times,
-    each against the reference in the same minute.
-    """
+async def test_real_slowdown_is_detected() -> None:
+    """A real measurement detects a layer that does four times the work as a regression."""
     measured = await measure({"as it is": Observed(), "slowed": Slowed(Observed())})
     assert regressions({"observed": measured["as it is"]}, {"observed": measured["slowed"]})
     assert not regressions({"observed": measured["slowed"]}, {"observed": measured["as it is"]})

@@ -13,21 +13,21 @@ TAIL = Row("tail", "a kill", "s", (Aim(1.0, "etcd", at_least=False),), share=0.9
 
 
 def a_slice(units: int = 1_000, took_s: float = 2.0, cpu_s: float = 0.5) -> Slice:
-    """One that wrote 4,000 bytes a unit, with 3 calls that failed."""
+    """Return a measurement slice with 4,000 bytes written per unit and 3 failed calls."""
     done = Done(units, took_s, p50_ms=1.5, p99_ms=9.0, client_cpu_s=1.0, failed=3)
     return Slice(done, cpu_s, written_bytes=4_000 * units)
 
 
-def test_a_ratio_is_of_the_same_round() -> None:
-    """A machine that was slow for one round for both does not move the ratio."""
+def test_ratios_are_paired_by_round() -> None:
+    """A round in which the machine was slow for both systems does not affect their ratio."""
     assert RATE.ratio([200.0, 20.0, 240.0], [100.0, 10.0, 120.0]) == 2.0
-    # Medians alone would say 1.5: the rounds differ in how they compare.
+    # The ratios of the three rounds are 2, 1.5 and 1, and their median counts.
     assert RATE.ratio([100.0, 300.0, 900.0], [50.0, 200.0, 900.0]) == 1.5
-    assert RATE.ratio([100.0, 200.0], [50.0]) == 3.0, "other counts: of what is told"
+    assert RATE.ratio([100.0, 200.0], [50.0]) == 3.0, "unpaired samples compare their summaries"
 
 
 def test_a_tail_is_compared_by_its_percentile() -> None:
-    """One bad failover of twenty is not the p95, two are."""
+    """The p95 of twenty failovers ignores one outlier, but reflects two."""
     fine, bad = 0.5, 9.0
     assert TAIL.told([fine] * 19 + [bad]) == fine
     assert TAIL.told([fine] * 18 + [bad] * 2) == bad
@@ -46,15 +46,13 @@ def test_a_tail_is_compared_by_its_percentile() -> None:
         (RATE, {"etcd": [100.0]}, []),
     ],
 )
-def test_an_aim_is_met_or_not(
-    row: Row, samples: dict[str, list[float]], met: list[bool | None]
-) -> None:
-    """At the limit it is met; against a peer that did not run it is neither."""
+def test_target_verdicts(row: Row, samples: dict[str, list[float]], met: list[bool | None]) -> None:
+    """A result exactly at the target meets it, and a peer that did not run gives no verdict."""
     assert [each.met for each in verdicts([row], {row.name: samples})] == met
 
 
-def test_every_aim_of_the_table_can_be_measured() -> None:
-    """An aim names a peer that its row has; a row of slices says what it takes of them."""
+def test_every_target_is_measurable() -> None:
+    """Every target names a peer of its row, and every row with a workload defines its figure."""
     assert len({row.name for row in ROWS}) == len(ROWS)
     for row in ROWS:
         assert bool(row.work) == (row.figure is not None), row.name
@@ -63,8 +61,10 @@ def test_every_aim_of_the_table_can_be_measured() -> None:
     assert sum(len(row.aims) for row in ROWS) == 16
 
 
-def test_a_report_says_what_was_reached() -> None:
-    """Figure, ratio, aim and verdict stand in one line; a peer that did not run is not made up."""
+def test_report_shows_each_target_and_result() -> None:
+    """Each report line has the figure, ratio, target and verdict, or says that it was not
+    measured.
+    """
     samples = {
         "rate": {OURS: [3_000.0], "etcd": [2_000.0]},
         "wait": {OURS: [0.5], "etcd": [1.0]},
@@ -79,8 +79,8 @@ def test_a_report_says_what_was_reached() -> None:
     ]
 
 
-def test_a_report_is_whole() -> None:
-    """Peers with their versions, costs a unit, calls that failed."""
+def test_report_is_complete() -> None:
+    """The report lists the peers with their versions, the costs per unit and the failed calls."""
     results = Results(
         Scale(),
         peers={"etcd": "etcd, 3 members (etcd Version: 9)"},
@@ -94,11 +94,13 @@ def test_a_report_is_whole() -> None:
     assert "\nNot measured: failover: RuntimeError: no leader\n" in text
     costs = "| 375 (250 to 500) | 1.50 ms | 9.0 ms | 0.500 | 4,000 | 0.38 | 6 |"
     assert f"| bulk, mailraft {costs}" in text
-    assert "{" not in text, "a placeholder was left"
+    assert "{" not in text, "the report has an unfilled placeholder"
 
 
 def test_the_page_shows_other_systems() -> None:
-    """A column each; what else a row compares ours with stands beside our figure."""
+    """Each system has a column, and any other baseline of a row appears next to mailraft's
+    figure.
+    """
     routed = next(row for row in ROWS if row.name == "router")
     samples = {
         "rate": {OURS: [3_000.0], "etcd": [2_000.0]},
@@ -110,8 +112,10 @@ def test_the_page_shows_other_systems() -> None:
     assert lines[3].endswith(", ms | 3.00 (direct 6.50) | – |")
 
 
-def test_the_page_shows_each_aim_and_what_was_reached() -> None:
-    """And which peers store opaque bytes, and what could not be measured."""
+def test_page_shows_each_target_and_result() -> None:
+    """The page shows each target's result, marks peers that store opaque bytes, and lists
+    failures.
+    """
     samples = {"rate": {OURS: [3_000.0], "etcd": [2_000.0]}}
     lines = list(report.section([RATE], Results(Scale(), samples=samples, failed={"tls": "late"})))
     assert "| some work | etcd (opaque bytes) | 1.50 | ≥ 2 × | **no** |" in lines
@@ -119,29 +123,35 @@ def test_the_page_shows_each_aim_and_what_was_reached() -> None:
 
 
 def test_two_trees_are_compared_round_by_round() -> None:
-    """The median ratio, between the least and the greatest; without another tree nothing."""
+    """Two trees are compared by the median and range of their ratios, if a second tree was
+    measured.
+    """
     samples = {"rate": {OURS: [100.0, 300.0, 900.0], "there": [50.0, 200.0, 900.0]}}
     [line] = report.ratios([RATE, LATENCY], samples)
     assert line == "some work, mails/s: 1.50 (1.00 to 2.00) times the other tree's"
     assert not list(report.ratios([RATE], {"rate": {OURS: [1.0], "etcd": [1.0]}}))
 
 
-def test_costs_are_of_units() -> None:
-    """CPU and bytes are told by the unit, whatever a slice did."""
+def test_costs_are_per_unit() -> None:
+    """CPU time and written bytes are reported per unit of work, whatever the size of a slice."""
     assert cpu_s_per_1000(a_slice(units=500, cpu_s=1.0)) == 2.0
     assert a_slice(units=7).written_per_unit == 4_000
     assert Slice(a_slice().done, 1.0, None).written_per_unit is None
 
 
-def test_a_peer_that_failed_at_once_leaves_the_others_told() -> None:
-    """Its line is left out: half an hour of other figures is worth having."""
+def test_failed_peer_does_not_hide_other_results() -> None:
+    """A peer without results is omitted from the table, and the other results are still
+    reported.
+    """
     table = report.costs_table({"fanout": {OURS: [a_slice()], "dovecot": []}})
     assert "mailraft" in table
     assert "Dovecot" not in table
 
 
-def test_no_two_mails_are_the_same() -> None:
-    """The corpus comes round again, with other first lines, evenly over the mailboxes."""
+def test_generated_messages_are_distinct() -> None:
+    """Repeated corpus messages get distinct first lines, and are spread evenly over the
+    mailboxes.
+    """
     given = mails.Mails([b"a\r\n", b"b\r\n"], mailboxes=3)
     numbers, boxes, raws = zip(*(given.next() for _ in range(6)), strict=True)
     assert numbers == (0, 1, 2, 3, 4, 5)
@@ -150,8 +160,8 @@ def test_no_two_mails_are_the_same() -> None:
     assert all(raw.endswith((b"a\r\n", b"b\r\n")) for raw in raws)
 
 
-def test_mail_is_between_1_and_16_kib() -> None:
-    """What is measured is what the page says."""
+def test_messages_are_between_1_and_16_kib() -> None:
+    """The benchmark's messages are between 1 and 16 KiB, as docs/figures.md states."""
     loaded = mails.load()
     assert loaded
     assert all(1_024 <= len(raw) <= 16_384 for raw in loaded)
