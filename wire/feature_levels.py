@@ -157,7 +157,7 @@ def told_in(metadata: Iterable[tuple[str, str | bytes]] | None) -> int:
 
 def version_of(level: int) -> str:
     """Return the first release that supports a feature level, for use in messages to users."""
-    return VERSIONS.get(level, f"a release that supports feature level {level}")
+    return VERSIONS.get(level, f"the version with feature level {level}")
 
 
 def _level(message: Message) -> int:

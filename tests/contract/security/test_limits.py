@@ -237,10 +237,9 @@ async def test_missing_request_times_out(
     """The server ends a call whose request does not arrive, regardless of the caller's deadline."""
     monkeypatch.setattr(incoming, "RECEIVE_S", 0.5)
     async with opened(ports, port) as channel:
-        began_s = time.monotonic()
         refused = await told(channel.stream_unary(GET)(timeout=DEADLINE_S))
         assert isinstance(refused, errors.DeadlineExceededError)
-        assert time.monotonic() - began_s < DEADLINE_S / 2
+        assert "the request was not received" in refused.message
 
 
 @BOTH_PORTS
@@ -278,30 +277,26 @@ async def test_slow_upload_times_out(
 async def test_incomplete_handshake_times_out(ports: Ports) -> None:
     """The server closes a connection that completes neither the TLS nor the HTTP/2 handshake."""
 
-    async def silent(address: str, say: bytes, session: ssl.SSLContext | None) -> float:
+    async def silent(address: str, say: bytes, session: ssl.SSLContext | None) -> None:
         host, number = split_address(address)
         name = "mailraft" if session is not None else None
         reader, writer = await asyncio.open_connection(
             host, number, ssl=session, server_hostname=name
         )
-        began_s = time.monotonic()
         writer.write(say)
-        async with asyncio.timeout(60.0):
+        async with asyncio.timeout(3 * credentials.HANDSHAKE_MAX_MS / 1000):
             while await reader.read(4096):
                 pass
         writer.transport.abort()
-        return time.monotonic() - began_s
 
     session = tls(ports.certs, "client")
-    waits = await asyncio.gather(
+    await asyncio.gather(
         *(
             silent(address, say, kind)
             for address in ports.addresses.values()
             for say, kind in ((b"", None), (b"\x16\x03\x01", None), (b"PRI", session))
         ),
     )
-    print(f"let go after {max(waits):.1f} s at most")
-    assert max(waits) < 3 * credentials.HANDSHAKE_MAX_MS / 1000
 
 
 # ---- Connections ---------------------------------------------------------------------------------

@@ -170,7 +170,7 @@ async def test_certificate_needs_exactly_one_role(ports: Ports, tmp_path: Path) 
     shown = signed(ports.certs, tmp_path, [(unit, "service"), (name, "x,OU=operator")])
     async with open_channel(ports.addresses["node"], shown) as channel:
         told = await answer(channel, SETTINGS, within_s=REFUSAL_S)
-    assert NOT_FOR_ROLE + " service" in told
+    assert f"the role service {NOT_FOR_ROLE}" in told
 
 
 def signed(authority: Path, folder: Path, subject: list[tuple[x509.ObjectIdentifier, str]]) -> Any:

@@ -20,6 +20,8 @@ from mailraft.wire.credentials import Credentials
 DEADLINE_S = 30.0
 SOON_S = 10.0
 
+OTHER_PROGRAM = "another program is listening there"
+
 
 @pytest.fixture(scope="module")
 def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -71,24 +73,24 @@ async def refusals(target: str, **options: Any) -> list[str]:
 async def test_certificates_of_another_cluster(certs: Path, secure: str) -> None:
     """They are told to be that."""
     for told in await refusals(secure, certs=certs / "others"):
-        assert told == f"{secure} belongs to another cluster than your certificates"
+        assert told == f"{secure} belongs to a different cluster than your certificates"
 
 
 async def test_the_port_of_another_program(certs: Path, metrics: str) -> None:
     """It is named, also where the program waits for the rest of what it takes for a request."""
     for told in await refusals(metrics, certs=certs):
-        assert told == f"no mailraft server answers with TLS at {metrics}, another program does"
+        assert told == f"no mailraft server responds with TLS at {metrics}: {OTHER_PROGRAM}"
     for told in await refusals(metrics, insecure=True):
-        assert told.endswith(f"in plain text at {metrics}, another program does")
+        assert told.endswith(f"without TLS at {metrics}: {OTHER_PROGRAM}")
 
 
 async def test_tls_and_plain_text(certs: Path, secure: str) -> None:
     """Who speaks the one to the other is told so."""
     for told in await refusals(secure, insecure=True):
-        assert told.endswith(f"in plain text at {secure}, one with TLS does")
+        assert told.endswith(f"without TLS at {secure}: the server there requires TLS")
     async with serving(FakeStore()) as plain:
         for told in await refusals(plain.address, certs=certs):
-            assert told.endswith(f"with TLS at {plain.address}, one in plain text does")
+            assert told.endswith(f"with TLS at {plain.address}: the server there does not use TLS")
 
 
 async def test_a_server_that_starts_is_waited_for() -> None:

@@ -34,7 +34,7 @@ async def _starts(error: Exception) -> None:
 
 async def test_a_taken_port_is_the_listen_address_fault() -> None:
     """The error names the address, and its exit status lets systemd retry the start."""
-    expected = r"listen_address: cannot listen at 127\.0\.0\.1:7401"
+    expected = r"listen_address: cannot listen on 127\.0\.0\.1:7401"
     with pytest.raises(ListenError, match=expected) as raised:
         await _starts(CannotListenError("cannot listen"))
     assert raised.value.exit_code == ExitCode.UNAVAILABLE

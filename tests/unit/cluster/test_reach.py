@@ -66,7 +66,7 @@ def test_certificates_of_another_cluster(certs: Path, secure: str) -> None:
     for command in (("cluster", "status"), ("account", "show", "alice")):
         told = CliRunner().invoke(app, [*command, *options])
         assert told.exit_code == ExitCode.UNAVAILABLE
-        assert told.stderr.startswith(f"error: {secure} belongs to another cluster than your")
+        assert told.stderr.startswith(f"error: {secure} belongs to a different cluster than your")
         assert told.stderr.count("\n") == 1
 
 
@@ -80,9 +80,9 @@ def test_a_wrong_port(certs: Path) -> None:
 
 def test_tls_and_plain_text(certs: Path, secure: str, plain: str) -> None:
     """Who speaks the one to the other is told so."""
-    with pytest.raises(UnreachableError, match="no mailraft server answers in plain text"):
+    with pytest.raises(UnreachableError, match="no mailraft server responds without TLS"):
         reach.check(secure, Insecure())
-    with pytest.raises(UnreachableError, match="no mailraft server answers with TLS"):
+    with pytest.raises(UnreachableError, match="no mailraft server responds with TLS"):
         reach.check(plain, Credentials(certs, "client"))
 
 
@@ -90,7 +90,7 @@ def test_a_key_of_another_certificate(certs: Path, secure: str, tmp_path: Path) 
     """The files are named."""
     for name, source in (("ca.pem", "ca.pem"), ("x.pem", "client.pem"), ("x.key", "admin.key")):
         (tmp_path / name).write_bytes((certs / source).read_bytes())
-    with pytest.raises(CertificateError, match=r"x\.pem, its key or .* cannot be used"):
+    with pytest.raises(CertificateError, match=r"cannot load .*x\.pem, its key or "):
         reach.check(secure, Credentials(tmp_path, "x"))
 
 
