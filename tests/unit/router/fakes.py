@@ -1,4 +1,4 @@
-"""Nodes that a router can talk to: real grpc.aio servers on loopback, with no store behind them."""
+"""Fake nodes for router tests: real grpc.aio servers on loopback, without a store."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ Hook = Callable[[Any], Awaitable[Any]]
 
 
 def method(name: str) -> Method:
-    """A call of the API by its name alone."""
+    """Return the API method with the given name."""
     return next(each for each in METHODS.values() if each.name == name)
 
 
 def delivery_to(*accounts: str, request_id: bytes | None = None) -> delivery_pb2.Delivery:
-    """One small mail; request_id b"" leaves it without."""
+    """Return a delivery of a small message. With request_id=b"", it has no request id."""
     return delivery_pb2.Delivery(
         request_id=uuid.uuid4().bytes if request_id is None else request_id,
         content=delivery_pb2.Content(raw=b"Subject: hello\r\n\r\nbody"),
@@ -48,10 +48,10 @@ def delivery_to(*accounts: str, request_id: bytes | None = None) -> delivery_pb2
 
 
 class FakeNode:
-    """One node: answers for the shards that its cluster says it leads.
+    """A fake node, which serves writes only for the shards that its cluster says it leads.
 
-    hooks: by method name; a hook gets the request and returns a response, returns None to go on as
-    usual, or raises a MailraftError.
+    `hooks` maps method names to functions that receive the request. A hook returns a response,
+    returns None to continue with the default behaviour, or raises a MailraftError.
     """
 
     def __init__(self, cluster: FakeCluster, number: int) -> None:
@@ -69,11 +69,11 @@ class FakeNode:
 
     @property
     def replica_id(self) -> int:
-        """The same for all shards."""
+        """The node's replica id, which is the same in all shards."""
         return self.number << 32 | 1
 
     async def start(self) -> None:
-        """Listen, at the same port as before if there was one."""
+        """Start listening. A restarted node uses the same port as before."""
         await asyncio.gather(*self._stopping)
         server = grpc.aio.server(options=list(wire_credentials.SERVER_OPTIONS))
         by_service: dict[str, dict[str, Any]] = {}
@@ -89,7 +89,7 @@ class FakeNode:
         self._server = server
 
     async def stop(self) -> None:
-        """Die: connections break."""
+        """Stop the server abruptly, which breaks its connections."""
         server, self._server = self._server, None
         if server is not None:
             self._stopping = [asyncio.ensure_future(server.stop(None))]
@@ -239,12 +239,14 @@ class FakeNode:
     async def _watch_map(
         self, _: cluster_pb2.WatchClusterMapRequest, __: Any
     ) -> AsyncIterator[cluster_pb2.WatchClusterMapResponse]:
-        """Tells what `tell_map` is given, and nothing by itself: tests want routes to be wrong."""
+        """Yield only the maps passed to `publish_map`, so that tests can keep routes out of
+        date.
+        """
         while True:
             yield cluster_pb2.WatchClusterMapResponse(map=await self.maps.get())
 
     def tell_map(self, told: cluster_pb2.ClusterMap) -> None:
-        """To who watches the map here."""
+        """Send a cluster map to the client that watches the map at this node."""
         self.maps.put_nowait(told)
 
     async def _upload(self, requests: AsyncIterator[Any], context: Any) -> Any:
@@ -271,7 +273,7 @@ class FakeNode:
 
 
 class FakeCluster:
-    """Nodes 1..n that all hold all shards; `leaders` says who leads which."""
+    """A cluster of fake nodes 1 to n, which all hold all shards. `leaders` maps shards to nodes."""
 
     def __init__(self, nodes: int, shards: int) -> None:
         self.shards = shards
@@ -282,32 +284,32 @@ class FakeCluster:
         self.delivered: dict[tuple[bytes, str], str] = {}
 
     def shard_of(self, account_id: str) -> int:
-        """As the map says."""
+        """Return the shard of an account according to the cluster map."""
         slot = slot_of(account_id)
         ranges = enumerate(slot_ranges(self.shards))
         return next(shard for shard, (first, last) in ranges if first <= slot <= last)
 
     def account_in(self, shard: int, number: int = 0) -> str:
-        """The number-th of some accounts that live in a shard."""
+        """Return the id of the `number`-th test account that belongs to a shard."""
         names = (f"user{index}" for index in itertools.count())
         found = (name for name in names if self.shard_of(name) == shard)
         return next(itertools.islice(found, number, None))
 
     def leader_of(self, account_id: str) -> FakeNode:
-        """The node that leads an account's shard."""
+        """Return the node that leads the shard of an account."""
         return self.nodes[self.leaders[self.shard_of(account_id)]]
 
     def elect(self, shard: int, number: int) -> None:
-        """Another leader, in a new term."""
+        """Make node `number` the leader of a shard in a new term."""
         self.term += 1
         self.leaders[shard] = number
 
     def total(self, name: str) -> int:
-        """Calls of a method at all nodes."""
+        """Return the number of calls to a method, summed over all nodes."""
         return sum(node.calls[name] for node in self.nodes.values())
 
     def map(self, *, hints: bool = True) -> cluster_pb2.ClusterMap:
-        """What GetClusterMap answers."""
+        """Return the cluster map that GetClusterMap responds with."""
         shards = []
         for shard in range(self.shards):
             replicas = [
@@ -345,7 +347,7 @@ class FakeCluster:
 
 @asynccontextmanager
 async def fake_cluster(nodes: int = 3, shards: int = 4) -> AsyncIterator[FakeCluster]:
-    """A running cluster of fakes."""
+    """Yield a running cluster of fake nodes."""
     cluster = FakeCluster(nodes, shards)
     try:
         for node in cluster.nodes.values():
@@ -359,7 +361,7 @@ async def fake_cluster(nodes: int = 3, shards: int = 4) -> AsyncIterator[FakeClu
 async def dispatching(
     cluster: FakeCluster, *, hints: bool = True, **options: Any
 ) -> AsyncIterator[Dispatcher]:
-    """A dispatcher over a cluster of fakes."""
+    """Yield a dispatcher that is connected to a fake cluster."""
     dispatcher = Dispatcher(cluster.map(hints=hints), INSECURE, **options)
     try:
         yield dispatcher

@@ -1,4 +1,4 @@
-"""The usual call needs no Call; any other is taken over by one where it stands."""
+"""A quick first attempt needs no RoutedCall, and a RoutedCall adopts any other first attempt."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ GET, LOCAL = method("GetMessage"), common_pb2.CONSISTENCY_LOCAL
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No try ends for a machine that is slow."""
+    """Raise the timeouts so that no attempt times out on a slow machine."""
     for name in (
         "aio.pool.CONNECT_TIMEOUT_S",
         "core.attempts.TRY_TIMEOUT_S",
@@ -29,7 +29,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def left_behind(dispatcher: Dispatcher) -> bool:
-    """Whether anything still counts as open."""
+    """Return True if the dispatcher still tracks any attempt, queued item or timer entry."""
     return (
         any(each.open for each in dispatcher.nodes.pool.loads._loads.values())
         or any(each._open for each in dispatcher.lanes._lanes.values())
@@ -37,8 +37,8 @@ def left_behind(dispatcher: Dispatcher) -> bool:
     )
 
 
-async def test_what_is_answered_at_once_needs_no_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And earns its share of retries all the same."""
+async def test_a_quick_first_attempt_needs_no_routed_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fast path completes calls without a RoutedCall and still adds to the retry budget."""
     monkeypatch.setattr("mailraft.router.aio.dispatch.Call", None)
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         budget = dispatcher.nodes.balancer.retries.budget
@@ -53,10 +53,10 @@ async def test_what_is_answered_at_once_needs_no_call(monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize("slow", [False, True])
 @pytest.mark.parametrize("end", ["answered", "refused", "cancelled"])
-async def test_a_try_is_sent_once_and_leaves_nothing(
+async def test_an_attempt_is_sent_once_and_leaves_no_state(
     end: str, slow: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However it ends, before a Call has taken it over or after."""
+    """An attempt is sent once and cleaned up, however it ends and whether or not it was adopted."""
     arrived, taken_over, gate = asyncio.Event(), asyncio.Event(), asyncio.Event()
     monkeypatch.setattr(Call, "second", lambda _: taken_over.set())
 

@@ -1,4 +1,4 @@
-"""Many deliveries and reads in few calls; each gets its own answer."""
+"""Concurrent deliveries and small calls share few RPCs, and each caller gets its own result."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ MAIL = b"Subject: hello\r\n\r\nbody"
 
 
 def soon(seconds: float) -> float:
-    """A deadline."""
+    """Return the deadline that is `seconds` from now on the event loop's clock."""
     return asyncio.get_running_loop().time() + seconds
 
 
-async def test_128_concurrent_deliveries_travel_in_few_calls() -> None:
-    """They wait for no timer: what is there goes, the rest follows; two calls at most at once."""
+async def test_128_concurrent_deliveries_use_few_calls() -> None:
+    """128 concurrent deliveries take at most four calls, and each gets its own message id."""
     async with fake_cluster(shards=1) as cluster, dispatching(cluster) as dispatcher:
         deliveries = [delivery_to(f"user{index}") for index in range(128)]
         results = await asyncio.gather(*map(dispatcher.deliver, deliveries))
@@ -48,16 +48,16 @@ async def test_128_concurrent_deliveries_travel_in_few_calls() -> None:
             assert cluster.delivered[key] == result.recipients[0].message_id
 
 
-async def test_an_idle_lane_sends_at_once() -> None:
-    """One after the other, each is a call of its own."""
+async def test_an_idle_queue_sends_immediately() -> None:
+    """Sequential deliveries are not held back for batching, so each one is a separate call."""
     async with fake_cluster(shards=1) as cluster, dispatching(cluster) as dispatcher:
         for _ in range(3):
             await dispatcher.deliver(delivery_to("user1"))
         assert cluster.total("DeliverMessages") == 3
 
 
-async def test_what_arrives_during_two_calls_forms_the_next() -> None:
-    """Two in flight at most, one caller waits for no other; the third carries what came then."""
+async def test_items_queued_during_two_calls_form_the_next_batch() -> None:
+    """At most two calls are in flight, and the third call carries all items queued meanwhile."""
     async with fake_cluster(nodes=1, shards=1) as cluster, dispatching(cluster) as dispatcher:
         node, gate = cluster.nodes[1], asyncio.Event()
 
@@ -75,9 +75,10 @@ async def test_what_arrives_during_two_calls_forms_the_next() -> None:
         assert node.deliveries_per_call == [1, 1, 6]
 
 
-async def test_fewer_items_wait_for_the_call_before_them() -> None:
-    """A second goes beside it once it carries as much; what the callers of the first ask next goes
-    along with what waited.
+async def test_a_smaller_batch_waits_for_the_call_in_flight() -> None:
+    """A second call starts only when it has as many items as the call in flight.
+
+    The follow-up requests of the first callers then join the items that were waiting.
     """
     taken: list[list[int]] = []
     gate = asyncio.Event()
@@ -105,7 +106,7 @@ async def test_fewer_items_wait_for_the_call_before_them() -> None:
 
 
 async def test_a_batch_is_bounded_in_bytes_and_in_number() -> None:
-    """About 1 MiB, at least one, at most 256."""
+    """A batch holds at most about 1 MiB and 256 items, but always at least one item."""
     taken: list[int] = []
 
     async def send(items: Sequence[int], _: float) -> Sequence[int]:
@@ -125,8 +126,8 @@ async def test_a_batch_is_bounded_in_bytes_and_in_number() -> None:
     assert taken == [256, 44]
 
 
-async def test_the_queue_of_a_lane_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Past it: OVERLOADED, and nothing that waits is lost."""
+async def test_a_batch_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Items beyond the queue limit get OVERLOADED, and the queued items still succeed."""
     monkeypatch.setattr("mailraft.router.aio.batching.WAITING_ITEMS_MAX", 10)
 
     async def send(items: Sequence[int], _: float) -> Sequence[int]:
@@ -141,7 +142,7 @@ async def test_the_queue_of_a_lane_is_bounded(monkeypatch: pytest.MonkeyPatch) -
 
 
 async def test_a_failed_call_fails_its_own_batch_only() -> None:
-    """Each caller gets an error of its own; the lane goes on."""
+    """Each caller in a failed batch gets its own exception object, and the queue keeps working."""
     failing = True
 
     async def send(items: Sequence[int], _: float) -> Sequence[int]:
@@ -160,14 +161,14 @@ async def test_a_failed_call_fails_its_own_batch_only() -> None:
     assert lane.idle
 
 
-async def test_what_is_refused_for_one_item_is_sent_again_without_it() -> None:
-    """Only that one gets the error, however many travelled with it."""
+async def test_a_batch_rejected_for_one_item_is_resent_without_it() -> None:
+    """If one item causes a batch to be rejected, only that item gets the error."""
     sent: list[int] = []
 
     async def send(items: Sequence[int], _: float) -> Sequence[int]:
         sent.append(len(items))
         if 7 in items:
-            raise errors.BadFieldError("not seven")
+            raise errors.BadFieldError("item 7 is invalid")
         return items
 
     lane = Lane[int, int](send)
@@ -181,10 +182,8 @@ async def test_what_is_refused_for_one_item_is_sent_again_without_it() -> None:
     assert lane.idle
 
 
-async def test_deliveries_that_travel_together_are_no_more_than_a_node_takes() -> None:
-    """One with many targets goes without those that it has no room for; one with too many is the
-    only one that is refused.
-    """
+async def test_a_batch_of_deliveries_stays_within_the_limits_of_a_node() -> None:
+    """Batches respect a node's limit on targets, and only an oversized delivery is rejected."""
     async with fake_cluster(nodes=1, shards=1) as cluster, dispatching(cluster) as dispatcher:
         refused = 0
 
@@ -194,7 +193,7 @@ async def test_deliveries_that_travel_together_are_no_more_than_a_node_takes() -
             targets = sum(len(each.targets) for each in asked)
             if targets > limits.TARGETS_PER_CALL_MAX or len(asked) > limits.RECIPIENTS_PER_CALL_MAX:
                 refused += 1
-                raise errors.BadFieldError("too much in all")
+                raise errors.BadFieldError("too many targets")
 
         def to_many(recipients: int) -> delivery_pb2.Delivery:
             delivery = delivery_to(*(f"user{index}" for index in range(recipients)))
@@ -214,10 +213,12 @@ async def test_deliveries_that_travel_together_are_no_more_than_a_node_takes() -
         assert refused == 1
 
 
-def test_one_large_mail_spoils_no_other_on_its_way_through_a_router() -> None:
-    """Callers of one router, and a node that refuses a call with more than 16,384 targets."""
+def test_an_oversized_delivery_does_not_fail_others_at_a_router() -> None:
+    """A delivery above the node's limit of 16,384 targets does not fail other callers of the
+    router.
+    """
     node = OneNode()
-    node.at(time.time_ns() // 1_000_000)  # that of the request ids
+    node.at(time.time_ns() // 1_000_000)  # The node's clock must match the request ids.
     here = [tokens.mailbox_id(number) for number in range(limits.TARGETS_PER_MESSAGE_MAX)]
 
     async def deliver() -> tuple[list[Receipt], Receipt, Receipt]:
@@ -244,8 +245,8 @@ def test_one_large_mail_spoils_no_other_on_its_way_through_a_router() -> None:
     assert {type(each) for each in too_large.failed.values()} == {errors.BadFieldError}
 
 
-async def test_an_item_that_was_not_sent_in_time_is_known_not_to_be_done() -> None:
-    """DEADLINE_EXCEEDED for what still waited, a lost answer for what was sent."""
+async def test_an_item_that_expires_in_the_queue_is_reported_as_not_executed() -> None:
+    """An unsent item gets DEADLINE_EXCEEDED, while a sent item gets an unknown outcome."""
 
     async def send(items: Sequence[int], _: float) -> Sequence[int]:
         await asyncio.sleep(0.5)
@@ -260,7 +261,7 @@ async def test_an_item_that_was_not_sent_in_time_is_known_not_to_be_done() -> No
 
 
 async def test_each_item_ends_at_its_own_deadline() -> None:
-    """One timer serves the whole lane: whoever comes later may have to be told earlier."""
+    """Items fail in deadline order, not arrival order, although the queue has only one timer."""
     told: list[str] = []
     gate = asyncio.Event()
 
@@ -287,7 +288,7 @@ async def test_each_item_ends_at_its_own_deadline() -> None:
 
 
 async def test_a_delivery_to_several_shards_is_split_and_joined() -> None:
-    """Results come in the order of the recipients, under one request_id."""
+    """The results of a delivery to several shards come in recipient order, under one request_id."""
     async with fake_cluster(shards=4) as cluster, dispatching(cluster) as dispatcher:
         accounts = [cluster.account_in(index % 4, index // 4) for index in range(12)]
         delivery = delivery_to(*accounts)
@@ -295,12 +296,12 @@ async def test_a_delivery_to_several_shards_is_split_and_joined() -> None:
         assert len(result.recipients) == 12
         for account, recipient in zip(accounts, result.recipients, strict=True):
             assert recipient.message_id == cluster.delivered[delivery.request_id, account]
-        # Four shards, three nodes: shards 0 and 3 have one leader and share its call.
+        # Shards 0 and 3 have the same leader, so they share one call.
         assert cluster.total("DeliverMessages") == 3
 
 
-async def test_only_the_recipients_that_failed_are_tried_again() -> None:
-    """A leader change in one shard does not send the others' mail again."""
+async def test_only_the_recipients_that_failed_are_retried() -> None:
+    """A leader change in one shard does not resend the delivery to recipients in other shards."""
     async with fake_cluster(shards=2) as cluster, dispatching(cluster) as dispatcher:
         accounts = [cluster.account_in(0), cluster.account_in(1), cluster.account_in(0, 1)]
         cluster.elect(0, 3)
@@ -319,8 +320,8 @@ async def test_only_the_recipients_that_failed_are_tried_again() -> None:
         assert seen.count([accounts[1]]) == 1
 
 
-async def test_a_refused_recipient_keeps_its_own_answer() -> None:
-    """OVER_QUOTA of one is no matter of the others, and is not retried."""
+async def test_a_rejected_recipient_keeps_its_own_result() -> None:
+    """OVER_QUOTA for one recipient does not affect the other recipients and is not retried."""
     async with fake_cluster(nodes=1, shards=1) as cluster, dispatching(cluster) as dispatcher:
 
         async def answer(_: Any) -> delivery_pb2.DeliverMessagesResponse:
@@ -341,8 +342,10 @@ async def test_a_refused_recipient_keeps_its_own_answer() -> None:
         assert cluster.total("DeliverMessages") == 1
 
 
-async def test_deliveries_with_other_levels_travel_apart() -> None:
-    """WriteOptions are of the call."""
+async def test_deliveries_with_different_ack_levels_are_batched_separately() -> None:
+    """Deliveries share a call only if their WriteOptions are equal, because those apply per
+    call.
+    """
     async with fake_cluster(nodes=1, shards=1) as cluster, dispatching(cluster) as dispatcher:
         levels = [common_pb2.ACK_LEVEL_QUORUM, common_pb2.ACK_LEVEL_ALL] * 4
         await asyncio.gather(
@@ -354,15 +357,14 @@ async def test_deliveries_with_other_levels_travel_apart() -> None:
         assert sorted(cluster.nodes[1].deliveries_per_call) == [4, 4]
 
 
-async def test_a_level_that_is_not_met_is_told_at_each_deadline() -> None:
-    """Who waits for replicas gets its receipt in its own time, beside others with more or less of
-    it; and those that have as long travel together.
-    """
+async def test_an_unmet_ack_level_is_reported_before_each_deadline() -> None:
+    """Writes that wait for replicas are batched by timeout, so each gets its result in time."""
     async with fake_cluster(nodes=1, shards=1) as cluster, dispatching(cluster) as dispatcher:
         node = cluster.nodes[1]
 
         async def replica_is_away(request: Any) -> Any:
-            await asyncio.sleep(node.deadlines_s[-1] * 0.7)  # its own is noted last
+            # The last recorded deadline is that of this call.
+            await asyncio.sleep(node.deadlines_s[-1] * 0.7)
             served = common_pb2.Served(level_met=common_pb2.LEVEL_MET_NO)
             if isinstance(request, batch_pb2.ExecuteRequest):
                 results = [batch_pb2.BatchResult() for _ in request.items]
@@ -399,8 +401,8 @@ async def test_a_level_that_is_not_met_is_told_at_each_deadline() -> None:
         assert node.calls == {"DeliverMessages": 3, "Execute": 3}
 
 
-async def test_nobody_waits_behind_calls_that_wait_for_replicas() -> None:
-    """While they wait others go beside them, though only two are sent at once."""
+async def test_calls_that_wait_for_replicas_do_not_block_the_queue() -> None:
+    """Calls that wait for replicas stop counting toward the limit of two calls in flight."""
     sent: asyncio.Queue[int] = asyncio.Queue()
     gate = asyncio.Event()
 
@@ -421,8 +423,8 @@ async def test_nobody_waits_behind_calls_that_wait_for_replicas() -> None:
     assert lane.idle
 
 
-async def test_a_shard_in_trouble_does_not_hold_up_the_others() -> None:
-    """After its first timeout it has calls of its own."""
+async def test_a_degraded_shard_does_not_delay_other_shards() -> None:
+    """A delivery to a healthy shard completes while calls for another shard on its node hang."""
     async with fake_cluster(nodes=1, shards=2) as cluster, dispatching(cluster) as dispatcher:
         stuck, fine = cluster.account_in(0), cluster.account_in(1)
         cluster.leaders = {0: 1, 1: 1}
@@ -446,8 +448,8 @@ async def test_a_shard_in_trouble_does_not_hold_up_the_others() -> None:
         await asyncio.gather(*hanging, return_exceptions=True)
 
 
-async def test_concurrent_reads_travel_in_batches() -> None:
-    """100 reads of all kinds of accounts: few calls, each its own reply or error."""
+async def test_concurrent_reads_are_batched() -> None:
+    """100 concurrent reads of different accounts take few calls, and each gets its own outcome."""
     async with fake_cluster(nodes=1, shards=4) as cluster, dispatching(cluster) as dispatcher:
         cluster.leaders = dict.fromkeys(range(4), 1)
 
@@ -474,7 +476,7 @@ async def test_concurrent_reads_travel_in_batches() -> None:
 
 
 async def test_a_batch_of_a_caller_is_routed_item_by_item() -> None:
-    """Execute: each item to its own node, with its own outcome, in order."""
+    """Execute routes each item to its own node and returns the outcomes in order."""
     async with fake_cluster(shards=4) as cluster, dispatching(cluster) as dispatcher:
         items = [
             batch_pb2.BatchItem(
@@ -498,8 +500,8 @@ async def test_a_batch_of_a_caller_is_routed_item_by_item() -> None:
         assert isinstance(error, errors.BadFieldError)
 
 
-async def test_too_many_deliveries_are_refused() -> None:
-    """256 a call."""
+async def test_too_many_deliveries_are_rejected() -> None:
+    """A request with more than 256 deliveries is rejected without calling a node."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         request = delivery_pb2.DeliverMessagesRequest(
             deliveries=[delivery_to("u", request_id=uuid.uuid4().bytes)] * 257
@@ -509,9 +511,10 @@ async def test_too_many_deliveries_are_refused() -> None:
         assert not cluster.total("DeliverMessages")
 
 
-async def test_small_changes_travel_together() -> None:
-    """100 changes of keywords at once: few calls, each its own answer; those that wait for replicas
-    apart from those that do not; and one that may touch a whole mailbox, alone.
+async def test_small_mutations_are_batched() -> None:
+    """Concurrent keyword changes are batched by acknowledgement level, each with its own outcome.
+
+    A change that selects UIDs or many ids is sent separately.
     """
     async with fake_cluster(nodes=1, shards=4) as cluster, dispatching(cluster) as dispatcher:
         cluster.leaders = dict.fromkeys(range(4), 1)

@@ -1,4 +1,4 @@
-"""Dispatch against real servers: leaders change, nodes die; what is retried and what is not."""
+"""The asyncio dispatcher retries only what is safe when leaders change and nodes fail."""
 
 from __future__ import annotations
 
@@ -32,24 +32,24 @@ LOCAL = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LOCAL)
 def get_message(
     account: str, options: common_pb2.ReadOptions
 ) -> message_service_pb2.GetMessageRequest:
-    """A read of one message."""
+    """Return a request that reads one message with the given options."""
     return message_service_pb2.GetMessageRequest(
         account_id=account, read_options=options, message_id="M1"
     )
 
 
 def create_mailbox(account: str, request_id: bytes) -> mailbox_pb2.CreateMailboxRequest:
-    """A mutation that is not coalesced."""
+    """Return a mutation request that is never batched."""
     return mailbox_pb2.CreateMailboxRequest(account_id=account, request_id=request_id)
 
 
 def soon(seconds: float) -> float:
-    """A deadline."""
+    """Return the deadline that is `seconds` from now on the event loop's clock."""
     return asyncio.get_running_loop().time() + seconds
 
 
-async def test_a_delivery_goes_to_the_leader_at_once() -> None:
-    """With a right hint there is one call, and nobody else hears of it."""
+async def test_a_delivery_goes_directly_to_the_leader() -> None:
+    """With a correct leader hint, a delivery takes one call, which carries the map's epoch."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(1)
         result = await dispatcher.deliver(delivery_to(account))
@@ -59,7 +59,7 @@ async def test_a_delivery_goes_to_the_leader_at_once() -> None:
 
 
 async def test_a_leader_change_costs_one_more_call() -> None:
-    """NOT_LEADER names the new leader; the write goes there, and so do later ones."""
+    """After NOT_LEADER names the new leader, this write and all later writes go to that leader."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         cluster.elect(0, 3)
@@ -71,7 +71,9 @@ async def test_a_leader_change_costs_one_more_call() -> None:
 
 
 async def test_without_a_hint_replicas_are_tried_in_turn() -> None:
-    """NOT_LEADER without an address: the others are asked, each once."""
+    """If NOT_LEADER names no leader, each other replica is tried once and the leader is
+    remembered.
+    """
     async with fake_cluster() as cluster, dispatching(cluster, hints=False) as dispatcher:
         cluster.tells_leader = False
         account = cluster.account_in(2)
@@ -83,8 +85,10 @@ async def test_without_a_hint_replicas_are_tried_in_turn() -> None:
         assert cluster.total("DeliverMessages") == before + 1
 
 
-async def test_an_election_is_waited_out() -> None:
-    """NO_LEADER everywhere: tried again until there is one, within the deadline."""
+async def test_a_call_waits_for_an_election() -> None:
+    """While all replicas respond NO_LEADER, the call is retried with backoff until a leader
+    exists.
+    """
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         cluster.leaders[0] = 0
@@ -100,8 +104,10 @@ async def test_an_election_is_waited_out() -> None:
         await electing
 
 
-async def test_no_leader_until_the_deadline_is_told_as_such() -> None:
-    """The last answer is the caller's, in time; nothing was sent that could have been done."""
+async def test_no_leader_until_the_deadline_is_reported_as_no_leader() -> None:
+    """If no leader is elected before the deadline, the caller gets NO_LEADER, not
+    COMMIT_UNKNOWN.
+    """
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         cluster.leaders[0] = 0
@@ -112,8 +118,8 @@ async def test_no_leader_until_the_deadline_is_told_as_such() -> None:
         assert time.monotonic() - started < 1.0
 
 
-async def test_a_dead_node_does_not_eat_the_deadline() -> None:
-    """Its connection is refused, so another replica is tried at once."""
+async def test_a_dead_node_does_not_use_up_the_deadline() -> None:
+    """If a node refuses the connection, another replica is tried without waiting for a timeout."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         await cluster.leader_of(account).stop()
@@ -125,18 +131,20 @@ async def test_a_dead_node_does_not_eat_the_deadline() -> None:
 
 
 async def silent(_: Any) -> None:
-    """A hook: takes a call and never answers."""
+    """Accept a call and never respond. This is a hook for a fake node."""
     await asyncio.sleep(60)
 
 
-async def test_a_silent_node_costs_one_try() -> None:
-    """It accepts and never answers: the try has its own time, then another node is asked."""
+async def test_a_silent_node_costs_one_attempt() -> None:
+    """An attempt at a node that never responds ends at its own timeout, and another node is
+    tried.
+    """
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         cluster.leader_of(account).hooks["DeliverMessages"] = silent
         cluster.elect(0, 3)
         for node in cluster.nodes.values():
-            node.hooks["GetClusterMap"] = silent  # nobody tells who leads
+            node.hooks["GetClusterMap"] = silent  # No node reveals the new leader.
         started = time.monotonic()
         result = await dispatcher.deliver(delivery_to(account), None, soon(8))
         assert result.recipients[0].message_id
@@ -145,8 +153,8 @@ async def test_a_silent_node_costs_one_try() -> None:
         assert all(deadline_s < longest_s + 0.1 for deadline_s in cluster.nodes[1].deadlines_s)
 
 
-async def test_a_cluster_that_is_only_slow_does_its_work_once() -> None:
-    """A leader that still leads is not asked twice."""
+async def test_a_slow_cluster_executes_each_request_once() -> None:
+    """A request is not sent again to a slow leader as long as that node remains the leader."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
 
@@ -161,8 +169,8 @@ async def test_a_cluster_that_is_only_slow_does_its_work_once() -> None:
         assert leader.calls["DeliverMessages"] == 4
 
 
-async def test_a_silent_leader_is_left_as_soon_as_another_is_known() -> None:
-    """Its peers are asked before the try's time is over: of deliveries, other writes and reads."""
+async def test_a_silent_leader_is_abandoned_once_another_is_known() -> None:
+    """Deliveries, writes and reads leave a silent leader as soon as a probe finds its successor."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         for name in ("DeliverMessages", "CreateMailbox", "GetMessage"):
@@ -178,21 +186,21 @@ async def test_a_silent_leader_is_left_as_soon_as_another_is_known() -> None:
             )
         ]
         _, waiting = await asyncio.wait(began, timeout=SILENT_S + 0.1)
-        assert len(waiting) == len(began), "left although it leads"
+        assert len(waiting) == len(began), "a call abandoned the current leader"
         asked = cluster.total("GetClusterMap")
-        assert 2 <= asked <= 4, "not asked together"
+        assert 2 <= asked <= 4, "the calls did not share one probe"
         cluster.elect(0, 3)
         started = time.monotonic()
         await asyncio.wait_for(asyncio.gather(*began), 4)
         assert time.monotonic() - started < TRY_TIMEOUT_S - SILENT_S - 0.1
-        assert cluster.nodes[2].calls["DeliverMessages"] == 0, "not told where to go"
+        assert cluster.nodes[2].calls["DeliverMessages"] == 0, (
+            "the probe did not supply the new leader"
+        )
 
 
 @pytest.mark.parametrize("turns", range(5))
-async def test_closing_ends_the_search_for_a_leader(
-    turns: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Also when its peers are reached in that very moment: no task fails that nobody waits for."""
+async def test_closing_cancels_a_leader_probe(turns: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Closing leaves no task with an unretrieved exception, even while a probe is connecting."""
     complaints: list[Any] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: complaints.append(context))
@@ -216,8 +224,8 @@ async def test_closing_ends_the_search_for_a_leader(
     assert not complaints
 
 
-async def test_a_node_that_comes_back_is_used_again() -> None:
-    """Channels reconnect by themselves."""
+async def test_a_restarted_node_is_used_again() -> None:
+    """A delivery succeeds when its node restarts, because the channel reconnects automatically."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         node = cluster.leader_of(account)
@@ -231,7 +239,7 @@ async def test_a_node_that_comes_back_is_used_again() -> None:
 
 
 async def test_a_mutation_without_request_id_is_not_sent_twice() -> None:
-    """Once it was sent and the answer is lost, it ends as COMMIT_UNKNOWN."""
+    """A mutation without a request_id ends with COMMIT_UNKNOWN if its response is lost."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         node = cluster.leader_of(account)
@@ -250,16 +258,16 @@ async def test_a_mutation_without_request_id_is_not_sent_twice() -> None:
         assert node.calls["DeliverMessages"] == 1
 
 
-async def test_a_mutation_without_request_id_may_go_on_before_it_is_done() -> None:
-    """NOT_LEADER says that nothing was done."""
+async def test_a_mutation_without_request_id_follows_a_redirect() -> None:
+    """A mutation without a request_id is retried after NOT_LEADER, because it had no effect."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         cluster.elect(0, 2)
         await dispatcher.unary(method("CreateMailbox"), create_mailbox(cluster.account_in(0), b""))
         assert cluster.total("CreateMailbox") == 2
 
 
-async def test_a_lost_answer_is_asked_for_again_by_request_id() -> None:
-    """The node did it and died; the retry answers with the same message."""
+async def test_a_lost_response_is_recovered_by_request_id() -> None:
+    """If a node applies a delivery and then dies, the retry returns the same message id."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         node = cluster.leader_of(account)
@@ -276,9 +284,9 @@ async def test_a_lost_answer_is_asked_for_again_by_request_id() -> None:
         assert result.recipients[0].message_id == "Mfirst"
 
 
-async def test_an_unknown_fate_is_not_forgotten() -> None:
-    """COMMIT_UNKNOWN first, then NO_LEADER: the caller must not hear "nothing was done", but which
-    request id repeats it.
+async def test_an_unknown_outcome_is_not_forgotten() -> None:
+    """After COMMIT_UNKNOWN and then NO_LEADER, the caller gets COMMIT_UNKNOWN with its request
+    id.
     """
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
@@ -296,8 +304,8 @@ async def test_an_unknown_fate_is_not_forgotten() -> None:
         assert cluster.total("CreateMailbox") > 2
 
 
-async def test_what_is_full_is_not_pressed_further() -> None:
-    """OVERLOADED is for the caller, with its delay."""
+async def test_an_overloaded_leader_is_not_retried() -> None:
+    """OVERLOADED from the leader is passed to the caller with its retry delay."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
 
@@ -311,8 +319,8 @@ async def test_what_is_full_is_not_pressed_further() -> None:
         assert cluster.total("CreateMailbox") == 1
 
 
-async def test_a_leader_without_quorum_is_left_for_one_that_has_it() -> None:
-    """QUORUM_UNAVAILABLE: each other replica is asked once; then it is the answer."""
+async def test_a_leader_without_quorum_is_skipped_for_one_that_has_it() -> None:
+    """After QUORUM_UNAVAILABLE, each other replica is tried once before the error is raised."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
 
@@ -331,8 +339,8 @@ async def test_a_leader_without_quorum_is_left_for_one_that_has_it() -> None:
         assert cluster.total("CreateMailbox") == calls + 3
 
 
-async def test_linearizable_reads_go_to_the_leader_and_local_ones_stay_off_the_dead() -> None:
-    """A LOCAL read needs any one replica."""
+async def test_linearizable_reads_go_to_the_leader_and_local_reads_avoid_dead_nodes() -> None:
+    """A LINEARIZABLE read goes to the leader, while a LOCAL read needs only one live replica."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         leader = cluster.leader_of(account)
@@ -344,8 +352,8 @@ async def test_linearizable_reads_go_to_the_leader_and_local_ones_stay_off_the_d
         assert response.served.replica_id != leader.replica_id
 
 
-async def test_a_lagging_replica_is_left_for_another() -> None:
-    """REPLICA_LAGGING is asked again elsewhere."""
+async def test_a_lagging_replica_is_skipped() -> None:
+    """A read that gets REPLICA_LAGGING is retried at another replica."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
 
@@ -359,8 +367,8 @@ async def test_a_lagging_replica_is_left_for_another() -> None:
         assert response.served.replica_id == cluster.nodes[3].replica_id
 
 
-async def test_a_required_replica_is_asked_and_no_other() -> None:
-    """Not even when it does not lead, is unreachable, or is not in the map."""
+async def test_only_the_required_replica_is_used() -> None:
+    """A read with require_replica never uses another replica, even if the required one fails."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         for number, node in cluster.nodes.items():
@@ -390,7 +398,9 @@ async def test_a_required_replica_is_asked_and_no_other() -> None:
 
 
 async def test_a_stale_route_fetches_the_map() -> None:
-    """STALE_ROUTE: the newer map is asked for once, and the request goes by it."""
+    """After STALE_ROUTE, the newer cluster map is fetched once and the request is routed with
+    it.
+    """
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         cluster.epoch = 7
@@ -405,8 +415,8 @@ async def test_a_stale_route_fetches_the_map() -> None:
         assert cluster.total("GetClusterMap") == 1
 
 
-async def test_a_reply_from_a_newer_map_fetches_it_beside_the_work() -> None:
-    """Served.map_epoch is enough to notice."""
+async def test_a_response_with_a_newer_epoch_starts_a_background_refresh() -> None:
+    """A higher Served.map_epoch in a successful response makes the dispatcher fetch the new map."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         cluster.epoch = 3
         version = dispatcher.table.version
@@ -415,8 +425,8 @@ async def test_a_reply_from_a_newer_map_fetches_it_beside_the_work() -> None:
         assert dispatcher.table.epoch == 3
 
 
-async def test_a_download_is_retried_before_its_first_part_only() -> None:
-    """Afterwards a broken stream is the caller's to resume."""
+async def test_a_download_is_retried_only_before_its_first_response() -> None:
+    """A stream that breaks after its first response raises an error instead of being retried."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         request = blob_pb2.DownloadBlobRequest(account_id=account, blob_id="B1-0")
@@ -446,8 +456,10 @@ async def test_a_download_is_retried_before_its_first_part_only() -> None:
         assert cluster.total("DownloadBlob") == calls + 1
 
 
-async def test_an_upload_finds_the_leader_and_takes_its_chunks_along() -> None:
-    """A node that does not lead says so on the header; chunks already taken are sent again."""
+async def test_an_upload_replays_its_chunks_to_the_leader() -> None:
+    """If a node rejects an upload with NOT_LEADER, the chunks already read are sent to the
+    leader.
+    """
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         cluster.elect(0, 2)
@@ -461,12 +473,13 @@ async def test_an_upload_finds_the_leader_and_takes_its_chunks_along() -> None:
 
         response = await upload(dispatcher, header, chunks())
         assert response.size_bytes == 3000
-        # At most each node: a write to a stream that has ended may hide who leads (grpc.aio).
+        # Every node may be tried, because in grpc.aio a write to an ended stream can hide the
+        # NOT_LEADER details.
         assert 2 <= cluster.total("UploadBlob") <= 3
 
 
 async def test_calls_to_one_node_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Past the bound the caller is told OVERLOADED at once."""
+    """Calls beyond the per-node limit are rejected with OVERLOADED."""
     monkeypatch.setattr("mailraft.router.aio.pool.CALLS_PER_NODE_MAX", 2)
     async with fake_cluster(nodes=1) as cluster, dispatching(cluster) as dispatcher:
 
@@ -483,8 +496,8 @@ async def test_calls_to_one_node_are_bounded(monkeypatch: pytest.MonkeyPatch) ->
         assert len(refused) == 3
 
 
-async def test_the_map_answers_without_a_node() -> None:
-    """Locate and GetClusterMap cost no call."""
+async def test_map_requests_are_answered_without_a_node() -> None:
+    """Locate and GetClusterMap are answered from the local map without any RPC."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(3)
         request = cluster_pb2.LocateRequest(account_id=account)

@@ -1,4 +1,4 @@
-"""Hedged reads: the second replica, the budget for it, and that nothing else is asked twice."""
+"""Slow reads are hedged to a second replica within a budget, and no other call is ever hedged."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ from mailraft.v1 import common_pb2, mailbox_pb2, message_service_pb2
 from mailraft.wire import errors
 
 KIND = "GetMessage", int(common_pb2.CONSISTENCY_LOCAL)
-FAST_S = 0.05  # also on a machine that has more to do
+FAST_S = 0.05  # This is long enough for a busy machine.
 
 
 def experienced(hedging: Hedging, *kinds: Any) -> Hedging:
-    """It knows that calls of these kinds take FAST_S."""
+    """Record enough samples of latency FAST_S for each kind of call, and return the policy."""
     for kind in kinds:
         for _ in range(SAMPLES_MIN):
             hedging.took(kind, FAST_S)
@@ -48,7 +48,7 @@ def experienced(hedging: Hedging, *kinds: Any) -> Hedging:
 
 
 class Reads:
-    """Reads that any of some replicas may serve; the first of them is asked first."""
+    """A dispatcher for reads that any replica may serve, which prefers the first replica."""
 
     def __init__(self, *replicas: str) -> None:
         self.dispatcher = Dispatcher(stand_in_map(replicas or ("a", "b")), INSECURE)
@@ -58,7 +58,9 @@ class Reads:
             self.nodes.balancer.loads.began(busy)
 
     async def ask(self, send: Any, kind: Any = KIND) -> str:
-        """One try."""
+        """Make one attempt, hedged if the policy allows it, and return the address that
+        responded.
+        """
         end_s = time.monotonic() + 60
         call = Call(self.nodes.balancer, Goal(0, Target.ANY), end_s, hedged=kind)
         first = call.next()
@@ -70,7 +72,7 @@ class Reads:
 
 
 class Asking:
-    """Replicas that answer after a while, or fail."""
+    """A fake send function whose replicas respond or fail after configured delays."""
 
     def __init__(self, **after_s: float) -> None:
         self.after_s, self.asked, self.left = after_s, [], []  # type: ignore[var-annotated]
@@ -90,7 +92,9 @@ class Asking:
 
 
 async def test_a_slow_replica_is_not_waited_for() -> None:
-    """Another answers first; what is asked of the slow one is cancelled."""
+    """If the second replica responds first, its response is used and the slow attempt is
+    cancelled.
+    """
     reads, ask = Reads(), Asking(a=30, b=0)
     async with asyncio.timeout(5):
         assert await reads.ask(ask) == "b"
@@ -99,8 +103,8 @@ async def test_a_slow_replica_is_not_waited_for() -> None:
     assert (reads.hedging.budget.spent, reads.hedging.won) == (1, 1)
 
 
-async def test_an_answer_in_time_is_not_asked_for_twice() -> None:
-    """Nor is anything of a kind whose times are not known yet."""
+async def test_a_timely_response_is_not_hedged() -> None:
+    """A read is not hedged if it responds in time, or if the latency of its kind is unknown."""
     reads, ask = Reads(), Asking(a=0, b=0)
     assert await reads.ask(ask) == "a"
     slow = Asking(a=5 * AFTER_MIN_S + FAST_S, b=0)
@@ -108,8 +112,8 @@ async def test_an_answer_in_time_is_not_asked_for_twice() -> None:
     assert (ask.asked, slow.asked, reads.hedging.budget.spent) == (["a"], ["a"], 0)
 
 
-async def test_two_answers_at_once_are_one() -> None:
-    """Whichever is seen first: the caller is not cancelled afterwards, in whatever it does then."""
+async def test_simultaneous_responses_yield_one_result() -> None:
+    """If both replicas respond at once, the caller gets one result and no stray cancellation."""
     loop = asyncio.get_running_loop()
     for order in ("ab", "ba"):
         reads = Reads()
@@ -140,8 +144,8 @@ async def test_two_answers_at_once_are_one() -> None:
         assert cancelling == 0
 
 
-async def test_a_caller_that_gives_up_is_cancelled() -> None:
-    """With both that were asked."""
+async def test_cancelling_the_caller_cancels_both_attempts() -> None:
+    """Cancelling a hedged read raises CancelledError and cancels the attempts at both replicas."""
     reads, ask = Reads(), Asking(a=30, b=30)
     calling = asyncio.create_task(reads.ask(ask))
     await asyncio.sleep(6 * FAST_S)
@@ -153,8 +157,8 @@ async def test_a_caller_that_gives_up_is_cancelled() -> None:
     assert sorted(ask.left) == ["a", "b"]
 
 
-async def test_the_first_may_still_win_and_errors_do_not() -> None:
-    """An error counts only when both have failed; it is that of the first."""
+async def test_a_hedged_read_fails_only_if_both_attempts_fail() -> None:
+    """A success wins over a failure. If both attempts fail, the first attempt's error is raised."""
     reads = Reads()
     ask = Asking(a=6 * FAST_S, b=FAST_S)
     ask.failing = {"b"}
@@ -168,14 +172,16 @@ async def test_the_first_may_still_win_and_errors_do_not() -> None:
 
 
 async def test_without_a_spare_replica_the_first_is_waited_for() -> None:
-    """And nothing is taken from the budget."""
+    """With only one replica, a slow read is awaited and nothing is taken from the hedging
+    budget.
+    """
     reads, ask = Reads("a"), Asking(a=2 * FAST_S)
     assert await reads.ask(ask) == "a"
     assert not reads.hedging.budget.spent
 
 
-async def test_when_all_are_slow_few_are_asked_twice() -> None:
-    """At most one in twenty, and a few at once."""
+async def test_few_reads_are_hedged_when_all_replicas_are_slow() -> None:
+    """At most one read in twenty is hedged, plus the reserve of the budget."""
     reads, ask = Reads(), Asking(a=4 * FAST_S, b=4 * FAST_S)
     calls = 200
     await asyncio.gather(*(reads.ask(ask) for _ in range(calls)))
@@ -184,8 +190,8 @@ async def test_when_all_are_slow_few_are_asked_twice() -> None:
     assert reads.hedging.budget.refused == calls - twice
 
 
-async def test_a_caller_that_leaves_leaves_nothing_behind() -> None:
-    """Both calls are cancelled with theirs."""
+async def test_a_cancelled_caller_leaves_no_attempt_running() -> None:
+    """Both attempts of a hedged read are cancelled together with the caller's task."""
     reads, ask = Reads(), Asking(a=30, b=30)
     call = asyncio.create_task(reads.ask(ask))
     await asyncio.sleep(FAST_S + 0.05)
@@ -199,7 +205,7 @@ async def test_a_caller_that_leaves_leaves_nothing_behind() -> None:
 
 
 def read(account: str, level: common_pb2.Consistency.ValueType) -> Any:
-    """One message."""
+    """Return a request that reads one message at the given consistency level."""
     return message_service_pb2.GetMessageRequest(
         account_id=account,
         message_id="M1",
@@ -208,7 +214,7 @@ def read(account: str, level: common_pb2.Consistency.ValueType) -> Any:
 
 
 def delay(node: FakeNode, name: str, delay_s: float) -> None:
-    """Have a node answer late."""
+    """Make a fake node delay its responses to the method `name`."""
 
     async def late(_: Any) -> None:
         await asyncio.sleep(delay_s)
@@ -217,7 +223,7 @@ def delay(node: FakeNode, name: str, delay_s: float) -> None:
 
 
 async def test_one_slow_replica_delays_few_reads() -> None:
-    """Row 16: it hangs for every read; its reads are answered elsewhere, and soon it gets none."""
+    """If one replica hangs on every read, the others serve its reads and it soon gets no more."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         experienced(dispatcher.nodes.balancer.hedging, KIND)
         account = cluster.account_in(0)
@@ -230,8 +236,8 @@ async def test_one_slow_replica_delays_few_reads() -> None:
         assert 1 <= cluster.nodes[2].calls["GetMessage"] <= 10
 
 
-async def test_a_slow_replica_holds_up_no_read_that_travels_with_others() -> None:
-    """Coalesced reads of the slow node do not wait for each other's hedges."""
+async def test_a_slow_replica_does_not_delay_batched_reads() -> None:
+    """Reads that are batched to a slow node are hedged independently of each other."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         experienced(dispatcher.nodes.balancer.hedging, KIND)
         account = cluster.account_in(0)
@@ -246,7 +252,9 @@ async def test_a_slow_replica_holds_up_no_read_that_travels_with_others() -> Non
 
 
 async def test_writes_are_never_hedged() -> None:
-    """However slow the leader is, and however much is known of its kind: one call a try."""
+    """A write is sent once per attempt, however slow the leader is and whatever latency is
+    known.
+    """
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         create = mailbox_pb2.CreateMailboxRequest(account_id=account, request_id=uuid.uuid4().bytes)
@@ -263,7 +271,7 @@ async def test_writes_are_never_hedged() -> None:
 
 @pytest.mark.parametrize("each", METHODS.values(), ids=lambda each: each.name)
 def test_no_mutation_counts_as_a_read(each: Method) -> None:
-    """Of all calls of the API; what is no read of an account is not asked twice either."""
+    """Among all API methods, only reads with read_options can be hedged, and no mutation can."""
     if each.client_streaming or each.name in {"ListAccounts", "WatchShard"}:
         return
     request = each.request()
@@ -272,8 +280,8 @@ def test_no_mutation_counts_as_a_read(each: Method) -> None:
     assert twice <= hasattr(request, "read_options")
 
 
-async def test_a_linearizable_read_is_asked_of_the_leader_alone() -> None:
-    """A second replica would only ask the same leader."""
+async def test_a_linearizable_read_goes_only_to_the_leader() -> None:
+    """A linearizable read is not hedged, because a second replica would consult the same leader."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         experienced(
             dispatcher.nodes.balancer.hedging,
@@ -286,11 +294,11 @@ async def test_a_linearizable_read_is_asked_of_the_leader_alone() -> None:
         assert cluster.total("GetMessage") == 1
 
 
-async def test_reads_are_spread_over_replicas_and_stay_off_a_full_one(
+async def test_reads_are_spread_over_replicas_and_avoid_an_overloaded_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """LOCAL reads use all; one that says OVERLOADED is left for as long as it says."""
-    monkeypatch.setattr("mailraft.router.aio.dispatch.SMALL_REQUEST_MAX_BYTES", 0)  # each alone
+    """LOCAL reads use all replicas, and avoid an OVERLOADED replica for its retry delay."""
+    monkeypatch.setattr("mailraft.router.aio.dispatch.SMALL_REQUEST_MAX_BYTES", 0)  # No batching.
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         request = read(account, common_pb2.CONSISTENCY_LOCAL)
@@ -311,8 +319,8 @@ async def test_reads_are_spread_over_replicas_and_stay_off_a_full_one(
         assert before < cluster.nodes[3].calls["GetMessage"] <= before + 10
 
 
-async def test_the_own_zone_is_near() -> None:
-    """The dispatcher's zone decides, as long as nobody there is slow."""
+async def test_reads_prefer_the_local_zone() -> None:
+    """Reads go to the replica in the dispatcher's zone as long as that replica is not slow."""
     async with fake_cluster() as cluster:
         told = cluster.map()
         for node in told.nodes:
@@ -325,12 +333,12 @@ async def test_the_own_zone_is_near() -> None:
         assert cluster.nodes[2].calls["GetMessage"] >= 25
 
 
-async def test_what_is_asked_of_a_node_ends_with_the_caller() -> None:
-    """The deadline that a node sees is what is left of the caller's, or less."""
+async def test_an_attempt_never_outlasts_the_callers_deadline() -> None:
+    """The deadline that a node sees is at most the time that the caller has left."""
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         until_s = asyncio.get_running_loop().time() + 0.5
         request = read(cluster.account_in(0), common_pb2.CONSISTENCY_LOCAL)
         await dispatcher.unary(method("GetMessage"), request, until_s)
         seen = [each for node in cluster.nodes.values() for each in node.deadlines_s]
         assert len(seen) == 1
-        assert 0.3 < seen[0] <= 0.51  # gRPC rounds
+        assert 0.3 < seen[0] <= 0.51  # gRPC rounds the deadline up.

@@ -1,4 +1,4 @@
-"""What a failed call to a node means to who may try again."""
+"""The connection pool classifies failed calls so that the retry rules can act on them."""
 
 import time
 
@@ -11,10 +11,10 @@ from mailraft.router.core.loads import Loads
 
 
 @pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED])
-async def test_a_call_that_a_stopping_node_ends_may_be_tried_elsewhere(
+async def test_a_call_ended_by_a_stopping_node_has_an_unknown_outcome(
     code: grpc.StatusCode,
 ) -> None:
-    """A node that is stopped ends what comes last without a reason: its fate is not known."""
+    """A gRPC error without an API reason becomes LostError and marks the node as suspect."""
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
         loads = Loads(time.monotonic)
         node = Node("127.0.0.1:1", channel, loads)

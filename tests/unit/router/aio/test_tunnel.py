@@ -1,4 +1,6 @@
-"""Calls through a tunnel end as they would have alone: a pool and a server with an Interceptor."""
+"""A call through a tunnel has the same outcome as an ordinary RPC to a server with an
+Interceptor.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +32,16 @@ CARRIED, ALONE = "carried", "alone"
 
 
 class Scene:
-    """A server whose GetMessage does what the message's id says, and answers how it came."""
+    """A server and a pool.
+
+    GetMessage acts on its message id and reports whether it used a tunnel.
+    """
 
     def __init__(self, *, tunnels: bool) -> None:
         self.stopping, self.gate = asyncio.Event(), asyncio.Event()
-        self.waiting: asyncio.Queue[Any] = asyncio.Queue()  # contexts, at the gate
-        self.ended: dict[str, asyncio.Queue[str]] = defaultdict(asyncio.Queue)  # codes by method
+        self.waiting: asyncio.Queue[Any] = asyncio.Queue()  # These calls wait at the gate.
+        # Status codes by method.
+        self.ended: dict[str, asyncio.Queue[str]] = defaultdict(asyncio.Queue)
         self.admission = Admission(1_000, 1_000)
         interceptor = Interceptor(
             lambda _: None,
@@ -82,7 +88,7 @@ class Scene:
             pass
 
     async def held(self) -> asyncio.Task[str]:
-        """A call that waits at the gate."""
+        """Start a call that the server holds at the gate, and return its task."""
         task = asyncio.create_task(self.get("wait"))
         await self.waiting.get()
         return task
@@ -90,7 +96,7 @@ class Scene:
 
 @asynccontextmanager
 async def serving(*, tunnels: bool = True) -> AsyncIterator[Scene]:
-    """A scene whose tunnel is open, if it has tunnels."""
+    """Yield a running server and pool, with an open tunnel if the server supports tunnels."""
     scene = Scene(tunnels=tunnels)
     await scene.server.start()
     try:
@@ -108,7 +114,7 @@ async def serving(*, tunnels: bool = True) -> AsyncIterator[Scene]:
 
 @asynccontextmanager
 async def by_hand(scene: Scene) -> AsyncIterator[Any]:
-    """An open tunnel of a generated stub."""
+    """Yield an open tunnel stream that uses the generated gRPC stub directly."""
     async with open_channel(scene.address, INSECURE) as channel:
         stub: Any = tunnel_pb2_grpc.TunnelServiceStub(channel)
         stream = stub.Tunnel()
@@ -117,7 +123,7 @@ async def by_hand(scene: Scene) -> AsyncIterator[Any]:
 
 
 def asking(what: str, call_id: int = 1, timeout_ms: int = 50_000) -> tunnel_pb2.TunnelRequest:
-    """A GetMessage."""
+    """Return a TunnelRequest for a GetMessage call with the given message id."""
     request = GetMessageRequest(message_id=what).SerializeToString()
     return tunnel_pb2.TunnelRequest(
         call_id=call_id, method=GET.path, request=request, timeout_ms=timeout_ms
@@ -125,7 +131,7 @@ def asking(what: str, call_id: int = 1, timeout_ms: int = 50_000) -> tunnel_pb2.
 
 
 async def test_a_server_without_tunnels_is_called_directly() -> None:
-    """Each call once, and the server is not suspected for it."""
+    """Without tunnel support, each call is sent once and the server is not marked as suspect."""
     async with serving(tunnels=False) as scene:
         assert scene.node._tunnel is not None
         await scene.node._tunnel.task
@@ -134,8 +140,10 @@ async def test_a_server_without_tunnels_is_called_directly() -> None:
         assert scene.ended["GetMessage"].qsize() == tunnel.AFTER_CALLS + 3
 
 
-async def test_a_slow_call_holds_up_no_other() -> None:
-    """It has its deadline and its trace, and counts as open."""
+async def test_a_slow_call_does_not_delay_others() -> None:
+    """A slow tunnelled call keeps its deadline and trace, counts as open, and blocks no other
+    call.
+    """
     async with serving() as scene:
         slow = asyncio.create_task(scene.get("wait"))
         context = await scene.waiting.get()
@@ -147,8 +155,10 @@ async def test_a_slow_call_holds_up_no_other() -> None:
         assert await slow == CARRIED
 
 
-async def test_an_error_is_of_its_own_call() -> None:
-    """With its detail, and counted under its method."""
+async def test_an_error_affects_only_its_own_call() -> None:
+    """An error in a tunnel keeps its detail, is counted for its method, and leaves the tunnel
+    open.
+    """
     async with serving() as scene:
         scene.ended.clear()
         with pytest.raises(errors.NotLeaderError) as raised:
@@ -158,8 +168,8 @@ async def test_an_error_is_of_its_own_call() -> None:
         assert await scene.get() == CARRIED
 
 
-async def test_what_has_no_room_in_it_goes_alone() -> None:
-    """A large request, and a call too many."""
+async def test_calls_that_do_not_fit_bypass_the_tunnel() -> None:
+    """A large request, or a call beyond the tunnel's limit, is sent as an ordinary RPC."""
     async with serving() as scene:
         assert await scene.get("x" * (tunnel.REQUEST_MAX_BYTES + 1)) == ALONE
         held = [await scene.held() for _ in range(limits.TUNNEL_CALLS_MAX)]
@@ -168,8 +178,8 @@ async def test_what_has_no_room_in_it_goes_alone() -> None:
         assert set(await asyncio.gather(*held)) == {CARRIED}
 
 
-async def test_a_call_that_is_given_up_takes_no_other_with_it() -> None:
-    """Cancelled, or past its deadline: then what it did is not known."""
+async def test_an_abandoned_call_does_not_affect_others() -> None:
+    """A tunnelled call that is cancelled or times out does not affect the other calls."""
     async with serving() as scene:
         patient, cancelled = await scene.held(), await scene.held()
         cancelled.cancel()
@@ -180,7 +190,7 @@ async def test_a_call_that_is_given_up_takes_no_other_with_it() -> None:
 
 
 async def test_a_server_that_dies_ends_the_calls() -> None:
-    """As lost, not as late and not as refused."""
+    """If the server dies, tunnelled calls raise LostError and the server becomes suspect."""
     async with serving() as scene:
         held = await scene.held()
         await scene.server.stop(None)
@@ -190,8 +200,8 @@ async def test_a_server_that_dies_ends_the_calls() -> None:
         assert scene.pool.loads.suspect(scene.address)
 
 
-async def test_a_server_that_stops_answers_what_it_has_begun() -> None:
-    """It begins no more, and no tunnel keeps it from stopping."""
+async def test_a_stopping_server_finishes_the_calls_it_has_started() -> None:
+    """A stopping server finishes running calls, rejects new ones, and then ends the tunnel."""
     async with serving() as scene:
         held = await scene.held()
         scene.stopping.set()
@@ -202,8 +212,8 @@ async def test_a_server_that_stops_answers_what_it_has_begun() -> None:
         assert await scene.ended["Tunnel"].get() == "OK"
 
 
-async def test_an_old_tunnel_makes_way_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its calls are answered first."""
+async def test_a_retired_tunnel_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A retired tunnel is replaced by a new one and ends after its pending calls have finished."""
     monkeypatch.setattr(tunnel, "REST_S", 0.0)
     async with serving() as scene:
         held, old = await scene.held(), scene.node._tunnel
@@ -216,8 +226,8 @@ async def test_an_old_tunnel_makes_way_for_another(monkeypatch: pytest.MonkeyPat
         assert await scene.ended["Tunnel"].get() == "OK"
 
 
-async def test_a_caller_that_goes_leaves_nothing_running() -> None:
-    """Neither here nor at the server."""
+async def test_closing_the_pool_leaves_nothing_running() -> None:
+    """Closing the pool ends tunnelled calls in the client and cancels them at the server."""
     async with serving() as scene:
         held = await scene.held()
         scene.ended.clear()
@@ -229,8 +239,8 @@ async def test_a_caller_that_goes_leaves_nothing_running() -> None:
         assert (scene.admission.calls, scene.admission.streams) == (0, 0)
 
 
-async def test_a_server_reads_no_more_than_it_has_room_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next is begun when one has ended, here at its deadline."""
+async def test_a_server_reads_no_calls_beyond_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """At its limit, the server starts the next tunnelled call only after another one has ended."""
     monkeypatch.setattr(limits, "TUNNEL_CALLS_MAX", 1)
     async with serving() as scene, by_hand(scene) as stream:
         await stream.write(asking("wait", 1, timeout_ms=100))
@@ -244,7 +254,7 @@ async def test_a_server_reads_no_more_than_it_has_room_for(monkeypatch: pytest.M
 async def test_the_tunnel_of_a_caller_that_reads_nothing_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its calls and their responses are not kept for ever."""
+    """If the client reads no responses, the server cancels its calls and ends the tunnel."""
     async with serving() as scene, by_hand(scene) as stream:
         await stream.write(asking("wait", 1))
         await scene.waiting.get()

@@ -1,4 +1,4 @@
-"""Watches that share streams, beside calls and beside each other."""
+"""Watches share streams to the nodes and do not block other calls."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ Events = AsyncGenerator[change_pb2.WatchResponse, None]
 
 
 def subscribe(account_id: str) -> change_pb2.WatchRequest:
-    """From now on."""
+    """Return a request that subscribes to an account from its current state."""
     return change_pb2.WatchRequest(account_id=account_id, subscribe=change_pb2.WatchSubscribe())
 
 
 def watched(watches: Watches, *accounts: str) -> Events:
-    """The events of one caller."""
+    """Start one caller's watch of the given accounts, and return its events."""
 
     async def asked() -> AsyncIterator[change_pb2.WatchRequest]:
         for account_id in accounts:
@@ -37,14 +37,14 @@ def watched(watches: Watches, *accounts: str) -> Events:
 
 @pytest.fixture
 def one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Servers take one call of a connection at a time; the next waits until it has ended."""
+    """Limit servers to one concurrent stream per connection."""
     options = [*credentials.SERVER_OPTIONS, ("grpc.max_concurrent_streams", 1)]
     monkeypatch.setattr(credentials, "SERVER_OPTIONS", list(dict(options).items()))
 
 
 @pytest.mark.usefixtures("one_at_a_time")
-async def test_watches_share_a_stream_and_leave_room_for_calls() -> None:
-    """Any number of watches takes one stream to a node, on another connection than calls."""
+async def test_watches_share_a_stream_and_do_not_block_calls() -> None:
+    """Many watches use one stream per node, on a different connection from unary calls."""
     async with asyncio.timeout(20), fake_cluster(1, 1) as cluster, dispatching(cluster) as ours:
         watches = Watches(ours)
         accounts = [cluster.account_in(0, number) for number in range(20)]
@@ -58,8 +58,8 @@ async def test_watches_share_a_stream_and_leave_room_for_calls() -> None:
 
 
 @pytest.mark.usefixtures("one_at_a_time")
-async def test_those_of_the_blocking_client_do_too() -> None:
-    """The same promise of Client."""
+async def test_blocking_watches_share_a_stream_and_do_not_block_calls() -> None:
+    """The watches of the blocking client also use one stream on a separate connection."""
 
     def scenario(cluster: FakeCluster) -> None:
         accounts = [cluster.account_in(0, number) for number in range(5)]
@@ -77,8 +77,10 @@ async def test_those_of_the_blocking_client_do_too() -> None:
         assert cluster.total("Watch") == 1
 
 
-async def test_two_watches_of_one_account() -> None:
-    """Each has a subscription of its own, so each hears where its own begins."""
+async def test_two_watches_of_one_account_use_two_streams() -> None:
+    """Two watches of the same account have separate subscriptions, each with its own start
+    event.
+    """
     async with asyncio.timeout(20), fake_cluster(1, 1) as cluster, dispatching(cluster) as ours:
         watches = Watches(ours)
         account = cluster.account_in(0)
@@ -91,9 +93,10 @@ async def test_two_watches_of_one_account() -> None:
         assert cluster.total("Watch") == 2
 
 
-async def test_account_ids_that_are_too_long_are_not_kept() -> None:
-    """Each is refused by name, none reaches a node, and the next is read only once the caller has
-    taken the answer: else a caller that reads nothing would have gigabytes kept here.
+async def test_oversized_account_ids_are_not_buffered() -> None:
+    """An oversized account id is rejected locally, and the next request waits until that is read.
+
+    Otherwise a caller that reads no events could make the router buffer gigabytes.
     """
     asked = 0
 
@@ -118,9 +121,9 @@ async def test_account_ids_that_are_too_long_are_not_kept() -> None:
             assert (await anext(events)).account_id == account
 
 
-async def test_a_silent_node_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node whose connection is there, but that sends no heartbeat, ends its accounts: the next
-    subscription goes to another. The heartbeats of the router do not hide that.
+async def test_a_silent_node_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a connected node sends no heartbeat, its subscriptions end and new ones go to another
+    node.
     """
     monkeypatch.setattr(watch, "SILENT_S", 0.3)
     async with asyncio.timeout(20), fake_cluster(3, 1) as cluster, dispatching(cluster) as ours:
@@ -134,10 +137,8 @@ async def test_a_silent_node_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
             assert (await anext(events)).change.state != first.change.state
 
 
-def test_whose_an_event_is() -> None:
-    """An account that was left is free again when the server has confirmed that, not before: what
-    still comes of it is nobody's.
-    """
+def test_an_event_goes_only_to_the_current_subscriber() -> None:
+    """After an unsubscribe, an account's events are dropped until the server confirms the end."""
 
     def event(**told: object) -> change_pb2.WatchResponse:
         return change_pb2.WatchResponse(account_id="a", **told)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""How Client reaches nodes from threads: by the rules of the router, without an event loop."""
+"""The blocking dispatcher follows the same rules as the router, without an event loop."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Result = TypeVar("Result")
 async def blocking(
     cluster: FakeCluster, work: Callable[[BlockingDispatcher], Result], *, zone: str = ""
 ) -> Result:
-    """Do something in a thread with a dispatcher of its own."""
+    """Run `work` in a thread with a new blocking dispatcher, and return its result."""
     targets = [node.address for node in cluster.nodes.values()]
 
     def run() -> Result:
@@ -48,13 +48,13 @@ def call(dispatcher: BlockingDispatcher, request: Any, timeout_s: float) -> Any:
 
 
 def create_mailbox(account: str) -> mailbox_pb2.CreateMailboxRequest:
-    """A mutation."""
+    """Return a mutation request with a new request id."""
     return mailbox_pb2.CreateMailboxRequest(account_id=account, request_id=uuid.uuid4().bytes)
 
 
 @pytest.mark.parametrize("kind", ["mutation", "delivery", "read"])
-async def test_a_silent_leader_is_left_as_soon_as_another_is_known(kind: str) -> None:
-    """Its peers are asked before the try's time is over, once for all threads that wait."""
+async def test_a_silent_leader_is_abandoned_once_another_is_known(kind: str) -> None:
+    """A call leaves a silent leader before its timeout, as soon as a probe finds the successor."""
     async with fake_cluster() as cluster:
         account = cluster.account_in(0)
         for name in ("CreateMailbox", "DeliverMessages", "GetMessage"):
@@ -71,7 +71,7 @@ async def test_a_silent_leader_is_left_as_soon_as_another_is_known(kind: str) ->
                 call(dispatcher, read(account, common_pb2.CONSISTENCY_LINEARIZABLE), 8.0)
 
         def work(dispatcher: BlockingDispatcher) -> float:
-            assert dispatcher.nodes.balancer.table.epoch == 1  # the map of before the election
+            assert dispatcher.nodes.balancer.table.epoch == 1  # This map predates the election.
             began_s = time.monotonic()
             ask(dispatcher)
             return time.monotonic() - began_s
@@ -85,7 +85,7 @@ async def test_a_silent_leader_is_left_as_soon_as_another_is_known(kind: str) ->
 
 
 async def test_a_leader_that_is_only_slow_is_waited_for() -> None:
-    """As long as nobody else leads; its peers are not asked without pause."""
+    """A call waits for a slow leader that still leads, and the probes pause between rounds."""
     async with fake_cluster() as cluster:
         account = cluster.account_in(0)
         delay(cluster.leader_of(account), "CreateMailbox", 0.9)
@@ -95,7 +95,7 @@ async def test_a_leader_that_is_only_slow_is_waited_for() -> None:
 
 
 async def test_reads_are_spread() -> None:
-    """Those that any replica may serve; each takes its part."""
+    """Reads that any replica may serve are spread over all replicas."""
     async with fake_cluster() as cluster:
         account = cluster.account_in(0)
 
@@ -108,7 +108,7 @@ async def test_reads_are_spread() -> None:
 
 
 async def test_a_slow_replica_is_not_waited_for() -> None:
-    """It hangs: another one answers, and soon it is not asked any more."""
+    """If one replica hangs, another replica serves its reads and it soon gets no more."""
     async with fake_cluster() as cluster:
         account = cluster.account_in(0)
         delay(cluster.nodes[2], "GetMessage", 30)
@@ -124,8 +124,8 @@ async def test_a_slow_replica_is_not_waited_for() -> None:
         assert await blocking(cluster, work) < 20  # of 30 s for one read
 
 
-async def test_errors_of_both_replicas_end_in_another_try() -> None:
-    """The first one's is what counts; a third replica answers."""
+async def test_a_hedged_read_is_retried_if_both_replicas_fail() -> None:
+    """If both attempts of a hedged read fail, the read is retried at the third replica."""
     async with fake_cluster() as cluster:
         account = cluster.account_in(0)
         failed = 0
@@ -151,7 +151,7 @@ async def test_errors_of_both_replicas_end_in_another_try() -> None:
 
 
 async def test_writes_are_never_hedged() -> None:
-    """However slow the leader is: one call a try."""
+    """A write is sent once per attempt, however slow the leader is."""
     async with fake_cluster() as cluster:
         account = cluster.account_in(0)
         for node in cluster.nodes.values():
@@ -172,8 +172,8 @@ async def test_writes_are_never_hedged() -> None:
         assert cluster.total("DeliverMessages") == 1
 
 
-async def test_a_stale_route_fetches_the_map_and_goes_by_it() -> None:
-    """One more hop, and the caller hears nothing of it."""
+async def test_a_stale_route_refreshes_the_map() -> None:
+    """After STALE_ROUTE, the dispatcher fetches the new map and succeeds with one more attempt."""
     async with fake_cluster() as cluster:
         account = cluster.account_in(0)
 
@@ -192,8 +192,8 @@ async def test_a_stale_route_fetches_the_map_and_goes_by_it() -> None:
         assert cluster.total("CreateMailbox") == 2
 
 
-async def test_a_stopping_server_that_cancels_is_left_for_another() -> None:
-    """CANCELLED without a reason of the API: what was done is not known."""
+async def test_cancellation_by_a_stopping_server_has_an_unknown_outcome() -> None:
+    """A gRPC CANCELLED status without an API reason is classified as LostError."""
 
     class Cancelled(grpc.RpcError):
         def code(self) -> grpc.StatusCode:
@@ -214,8 +214,8 @@ async def test_a_stopping_server_that_cancels_is_left_for_another() -> None:
         await blocking(cluster, work)
 
 
-async def test_the_deadline_of_a_stream_is_what_is_left() -> None:
-    """After tries that took their time too."""
+async def test_each_stream_attempt_gets_the_remaining_deadline() -> None:
+    """Each attempt to open a stream gets only the time that earlier attempts have left."""
     async with fake_cluster() as cluster:
         asked = 0
 

@@ -1,4 +1,4 @@
-"""When a request is tried again, and how it ends: the rules of the router and of both clients."""
+"""The retry rules that the router and both clients share decide when and how a request ends."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ BY_ROUTER = Goal(1, Target.ANY, mutation=True)
 
 
 def extra(reserve: float = 100, ratio: float = 0.1) -> Retries:
-    """A budget to retry from, and chance that repeats."""
+    """Return retry state with the given budget and a seeded random number generator."""
     return Retries(Budget(ratio, reserve), chance=random.Random(1))
 
 
@@ -41,7 +41,7 @@ def fails(
     left_s: float = 5.0,
     others: Callable[[], bool] = lambda: True,
 ) -> errors.MailraftError | None:
-    """One try that failed: what the caller is told, None when there may be another."""
+    """Record one failed attempt, and return the final error, or None if a retry is allowed."""
     try:
         attempts.failed("a", error, left_s, others)
     except errors.MailraftError as told:
@@ -60,24 +60,24 @@ def fails(
         errors.ReplyFullError(),
     ],
 )
-def test_what_did_nothing_is_tried_again_for_nothing(error: errors.MailraftError) -> None:
-    """Even when the budget is spent, and even a mutation that could not be repeated."""
+def test_an_attempt_without_effect_is_retried_for_free(error: errors.MailraftError) -> None:
+    """An attempt without effect is retried even with an empty budget and without a request_id."""
     attempts = Attempts(Goal(1, Target.LEADER, mutation=True, repeatable=False), extra(reserve=0))
     assert fails(attempts, error) is None
 
 
 @pytest.mark.parametrize("error", [LostError("?"), NoAnswerError("?"), errors.CommitUnknownError()])
-def test_what_may_be_done_is_repeated_only_if_that_does_nothing_twice(
+def test_an_unknown_outcome_is_retried_only_if_idempotent(
     error: errors.MailraftError,
 ) -> None:
-    """A mutation without a request_id ends there; with one it goes on."""
+    """After an unknown outcome, a mutation is retried only if it has a request_id."""
     once = Attempts(Goal(1, Target.LEADER, mutation=True, repeatable=False), extra())
     assert isinstance(fails(once, error), errors.CommitUnknownError)
     assert fails(Attempts(WRITE, extra()), error) is None
 
 
-def test_a_mutation_whose_fate_is_unknown_ends_as_such() -> None:
-    """Whatever says nothing of the first try, a spent budget included; OVER_QUOTA settles it."""
+def test_a_mutation_with_an_unknown_outcome_ends_as_commit_unknown() -> None:
+    """An unknown outcome survives later temporary errors, but a definite error replaces it."""
     for later in (errors.NoLeaderError(), errors.OverloadedError(), NoAnswerError("?")):
         attempts = Attempts(WRITE, extra(reserve=1))
         assert fails(attempts, LostError("broke")) is None
@@ -89,8 +89,8 @@ def test_a_mutation_whose_fate_is_unknown_ends_as_such() -> None:
     assert isinstance(fails(settled, errors.OverQuotaError()), errors.OverQuotaError)
 
 
-def test_of_many_calls_that_fail_few_are_tried_again() -> None:
-    """At most ratio * calls + reserve; the rest are told to come back, at different times."""
+def test_the_budget_limits_retries_when_many_calls_fail() -> None:
+    """At most ratio * calls + reserve calls are retried; the others get a random retry delay."""
     shared, again, refusals = extra(reserve=10, ratio=0.2), 0, []
     for _ in range(500):
         told = fails(Attempts(READ, shared), NoAnswerError("slow"))
@@ -105,7 +105,7 @@ def test_of_many_calls_that_fail_few_are_tried_again() -> None:
 
 
 def test_calls_that_succeed_fill_the_budget_again() -> None:
-    """Up to the reserve and no further."""
+    """Each call adds tokens to the retry budget, up to the reserve."""
     budget = Budget(0.5, 2)
     assert [budget.spend() for _ in range(3)] == [True, True, False]
     budget.earn()
@@ -117,8 +117,8 @@ def test_calls_that_succeed_fill_the_budget_again() -> None:
     assert [budget.spend() for _ in range(3)] == [True, True, False]
 
 
-def test_a_leader_that_is_full_is_not_pressed_a_replica_is_left_for_another() -> None:
-    """Of reads that any replica may serve, as long as the round has one."""
+def test_overloaded_is_retried_only_for_reads_at_another_replica() -> None:
+    """OVERLOADED is retried only for a read that another replica of the current round may serve."""
     full = errors.OverloadedError(retry_after_ms=321)
     assert fails(Attempts(READ, extra()), full) is None
     for goal in (WRITE, Goal(1, Target.LEADER), Goal(1, Target.EXACT, replica_id=3)):
@@ -126,8 +126,8 @@ def test_a_leader_that_is_full_is_not_pressed_a_replica_is_left_for_another() ->
     assert fails(Attempts(READ, extra()), full, others=lambda: False) is full
 
 
-def test_a_round_has_each_replica_once_and_rounds_are_apart() -> None:
-    """Pauses grow, with jitter, up to a bound; the first after NOT_LEADER is none."""
+def test_rounds_try_each_replica_once_with_backoff() -> None:
+    """Pauses between rounds grow with jitter up to a limit, and the first NOT_LEADER needs none."""
     attempts = Attempts(READ, extra())
     assert fails(attempts, errors.NoLeaderError()) is None
     assert attempts.tried == {"a"}
@@ -139,8 +139,10 @@ def test_a_round_has_each_replica_once_and_rounds_are_apart() -> None:
     assert Attempts(READ, extra()).next_round(errors.NotLeaderError()) == 0.0
 
 
-def test_tries_end() -> None:
-    """With the time, and after many."""
+def test_attempts_are_bounded() -> None:
+    """A request ends when its deadline expires or when it reaches the maximum number of
+    attempts.
+    """
     no_leader = errors.NoLeaderError()
     assert fails(Attempts(READ, extra()), no_leader, left_s=0.0) is no_leader
     attempts = Attempts(READ, extra())
@@ -149,8 +151,8 @@ def test_tries_end() -> None:
     assert told[-1] is no_leader
 
 
-def test_a_leader_without_quorum_is_asked_about_once() -> None:
-    """Others may lead with one; when all have said so it is the answer."""
+def test_quorum_unavailable_is_retried_for_one_round() -> None:
+    """QUORUM_UNAVAILABLE is retried at each other replica once, and is then the final error."""
     attempts, refused = Attempts(WRITE, extra()), errors.QuorumUnavailableError()
     assert fails(attempts, refused) is None
     assert fails(attempts, refused, others=lambda: False) is refused
@@ -159,16 +161,18 @@ def test_a_leader_without_quorum_is_asked_about_once() -> None:
 
 
 @pytest.mark.parametrize("late", [NoAnswerError("?"), errors.DeadlineExceededError("late")])
-def test_a_try_without_time_hides_no_refusal(late: errors.MailraftError) -> None:
-    """The caller is told what is missing, not that the last replica had no time left to say so."""
+def test_a_last_timeout_does_not_hide_an_earlier_rejection(late: errors.MailraftError) -> None:
+    """If the last attempt runs out of time, the caller gets the earlier, more informative error."""
     attempts = Attempts(READ, extra())
     refusal = errors.QuorumUnavailableError("2 of 5 voters answer")
     assert fails(attempts, refusal) is None
     assert fails(attempts, late, left_s=0.0) is refusal
 
 
-def test_each_try_has_more_time() -> None:
-    """And never more than is left; the leader gets more, and all if it waits for replicas."""
+def test_the_attempt_timeout_grows() -> None:
+    """The timeout doubles after a timeout, is longer at the leader, and never exceeds the
+    deadline.
+    """
     attempts = Attempts(READ, extra())
     assert attempts.timeout_s(9.0) == TRY_TIMEOUT_S
     assert attempts.timeout_s(0.5) == 0.5
@@ -182,9 +186,9 @@ def test_each_try_has_more_time() -> None:
     assert whole.timeout_s(9.0) == 9.0
 
 
-def test_a_slow_cluster_is_given_the_time_that_it_takes() -> None:
-    """Later calls start with what earlier ones needed, and with a second again once it is quick.
-    Reads and mutations each have their own.
+def test_the_timeout_adapts_to_a_slow_cluster() -> None:
+    """The attempt timeout follows the observed latency up and down, separately for reads and
+    writes.
     """
     shared = extra()
     slow = Attempts(BY_ROUTER, shared)
@@ -200,8 +204,10 @@ def test_a_slow_cluster_is_given_the_time_that_it_takes() -> None:
     assert Attempts(BY_ROUTER, shared).timeout_s(30.0) == TRY_TIMEOUT_S
 
 
-def test_a_call_that_had_no_time_says_nothing_of_the_cluster() -> None:
-    """Its caller's deadline ended it."""
+def test_an_expired_deadline_does_not_change_the_adaptive_timeout() -> None:
+    """An attempt that ends at the caller's own deadline does not raise the timeout of later
+    calls.
+    """
     shared = extra()
     hasty = Attempts(BY_ROUTER, shared)
     hasty.timeout_s(0.1)
@@ -209,8 +215,10 @@ def test_a_call_that_had_no_time_says_nothing_of_the_cluster() -> None:
     assert Attempts(BY_ROUTER, shared).timeout_s(30.0) == TRY_TIMEOUT_S
 
 
-def test_writes_that_wait_for_replicas_say_nothing_of_others() -> None:
-    """One is answered at its deadline if a replica is away; no other call waits so long for it."""
+def test_writes_that_wait_for_replicas_do_not_change_the_adaptive_timeout() -> None:
+    """The long latency of a write that waits for replicas does not raise the timeout of other
+    calls.
+    """
     shared = extra()
     waits = Attempts(Goal(1, Target.LEADER, mutation=True, whole_time=True), shared)
     try_took(waits.goal, shared, 20.0)
@@ -218,8 +226,8 @@ def test_writes_that_wait_for_replicas_say_nothing_of_others() -> None:
     assert Attempts(BY_ROUTER, shared).timeout_s(30.0) == TRY_TIMEOUT_S
 
 
-def test_a_lagging_replica_names_who_is_ahead_and_a_follower_who_leads() -> None:
-    """Both are remembered for the next try."""
+def test_lagging_and_not_leader_errors_guide_the_next_attempt() -> None:
+    """The fresher replica from REPLICA_LAGGING and the need for the leader are both remembered."""
     attempts = Attempts(READ, extra())
     detail = error_pb2.ReplicaLagging(fresher_replica_id=7)
     assert fails(attempts, errors.ReplicaLaggingError(detail=detail)) is None
@@ -240,10 +248,12 @@ def test_a_lagging_replica_names_who_is_ahead_and_a_follower_who_leads() -> None
         (grpc.StatusCode.INTERNAL, "a bug", errors.InternalError),
     ],
 )
-def test_what_grpc_says_of_a_broken_call(
+def test_grpc_errors_are_classified(
     code: grpc.StatusCode, message: str, kind: type[errors.MailraftError]
 ) -> None:
-    """CANCELLED comes from a server that stops: what was done is not known."""
+    """Each gRPC transport error is classified by whether the request may have reached the
+    server.
+    """
     told = errors.MailraftError(message)
     if kind is errors.InternalError:
         told = errors.InternalError(message)
@@ -252,7 +262,9 @@ def test_what_grpc_says_of_a_broken_call(
 
 
 def test_a_deadline_is_passed_on_with_a_margin() -> None:
-    """A server answers before its caller gives up, and never takes longer than the API allows."""
+    """A forwarded deadline is shorter than the caller's by a margin and never exceeds the API
+    limit.
+    """
     assert passed_on(1.0) == pytest.approx(0.95)
     assert passed_on(10.0) == pytest.approx(10.0 - MARGIN_S)
     assert passed_on(None) == pytest.approx(9.9)

@@ -1,4 +1,4 @@
-"""Which replica a request goes to: the leader, a near one, one that is not busy."""
+"""The balancer sends a request to the leader, to a nearby replica, or to one with little load."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from mailraft.wire.slots import SLOTS
 
 
 class Clock:
-    """Time that a test moves."""
+    """A fake monotonic clock that the test advances."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -30,7 +30,7 @@ class Clock:
 
 
 def cluster_map(*, leader: int = 0, learner: int = 0) -> cluster_pb2.ClusterMap:
-    """Three nodes a, b, c in zones of the same names, one shard on all."""
+    """Return a map with one shard on nodes a, b and c, each in a zone named after the node."""
     names = ("a", "b", "c")
     nodes = [
         cluster_pb2.Node(id=number, address=name, zone=name)
@@ -60,7 +60,7 @@ def cluster_map(*, leader: int = 0, learner: int = 0) -> cluster_pb2.ClusterMap:
 
 
 class Scene:
-    """A balancer, and 200 choices of it."""
+    """A balancer with a fake clock, from which a test samples 200 choices."""
 
     def __init__(self, target: Target = Target.ANY, zone: str = "", **map_args: int) -> None:
         self.clock = Clock()
@@ -77,7 +77,9 @@ class Scene:
         return Counter(self.choice() for _ in range(200))
 
     def takes(self, address: str, took_s: float, times: int = 10) -> None:
-        """Answers that took so long, after one that also took connecting."""
+        """Record responses of the given latency, after a first response that counts as
+        connecting.
+        """
         for _ in range(times + 1):
             began_s = self.loads.began(address)
             self.clock.now_s += took_s
@@ -85,14 +87,14 @@ class Scene:
 
 
 def test_reads_that_may_go_anywhere_are_spread() -> None:
-    """The leader gets no more than the others, so that it has time for writes."""
+    """Reads are spread over all replicas, so that the leader keeps capacity for writes."""
     found = Scene(leader=1).choices()
     assert set(found) == {"a", "b", "c"}
     assert min(found.values()) > 40
 
 
-def test_a_slow_replica_is_avoided_and_forgiven() -> None:
-    """While it is known to be slow it gets nothing that another can take; later it is tried."""
+def test_a_slow_replica_is_avoided_and_later_tried_again() -> None:
+    """A slow replica gets no reads until its latency estimate has decayed."""
     scene = Scene()
     for address, took_s in (("a", 0.005), ("b", 0.005), ("c", 0.5)):
         scene.takes(address, took_s)
@@ -102,15 +104,17 @@ def test_a_slow_replica_is_avoided_and_forgiven() -> None:
 
 
 def test_a_busy_replica_is_avoided() -> None:
-    """Of two as fast as each other the one with less open is asked."""
+    """Among equally fast replicas, one with many calls in flight is not chosen."""
     scene = Scene()
     for _ in range(5):
         scene.loads.began("a")
     assert scene.choices()["a"] == 0
 
 
-def test_a_try_without_an_answer_counts_for_its_time_and_a_refusal_does_not_attract() -> None:
-    """Left after a second: slow. Refused at once: as slow as before."""
+def test_an_abandoned_attempt_raises_the_cost_and_a_rejection_does_not_lower_it() -> None:
+    """An abandoned attempt marks a node as slow, and a quick rejection does not make it look
+    fast.
+    """
     scene = Scene()
     for address in ("a", "b", "c"):
         scene.takes(address, 0.005)
@@ -124,8 +128,8 @@ def test_a_try_without_an_answer_counts_for_its_time_and_a_refusal_does_not_attr
     assert scene.loads.cost("c") == slow
 
 
-def test_a_replica_that_says_it_is_full_is_left_alone_for_as_long_as_it_says() -> None:
-    """OVERLOADED with its delay."""
+def test_an_overloaded_replica_is_avoided_for_its_retry_delay() -> None:
+    """A replica that responds OVERLOADED gets no reads until its retry delay has passed."""
     scene = Scene()
     with (
         pytest.raises(errors.OverloadedError),
@@ -138,8 +142,8 @@ def test_a_replica_that_says_it_is_full_is_left_alone_for_as_long_as_it_says() -
     assert scene.choices()["b"] > 20
 
 
-def test_the_own_zone_is_asked_unless_it_is_busy() -> None:
-    """Three times as expensive as another: then another."""
+def test_the_local_zone_is_preferred_unless_it_is_busy() -> None:
+    """The replica in the local zone is chosen unless it costs three times as much as another."""
     scene = Scene(zone="b")
     for address in ("a", "b", "c"):
         scene.takes(address, 0.005)
@@ -150,8 +154,8 @@ def test_the_own_zone_is_asked_unless_it_is_busy() -> None:
     assert set(found) == {"a", "c"}
 
 
-def test_a_session_goes_on_where_it_is_further_ahead() -> None:
-    """REPLICA_LAGGING names a fresher replica: that one, whatever it costs."""
+def test_a_session_read_moves_to_the_fresher_replica() -> None:
+    """The fresher replica that REPLICA_LAGGING names is chosen regardless of its cost."""
     scene = Scene()
     scene.takes("c", 0.5)
     detail = error_pb2.ReplicaLagging(fresher_replica_id=3)
@@ -159,15 +163,15 @@ def test_a_session_goes_on_where_it_is_further_ahead() -> None:
     assert scene.choices() == {"c": 200}
 
 
-def test_who_was_sent_to_the_leader_goes_there() -> None:
-    """A follower that could not serve the read by itself."""
+def test_a_redirected_read_goes_to_the_leader() -> None:
+    """After a follower responds NOT_LEADER to a read, the next attempt goes to the leader."""
     scene = Scene(leader=2)
     scene.attempts.failed("a", errors.NotLeaderError(), 5.0, lambda: True)
     assert scene.choices() == {"b": 200}
 
 
 def test_writes_go_to_the_leader_and_without_one_to_any_voter() -> None:
-    """To a suspect last of all."""
+    """A write goes to the leader, unless the leader is suspect, in which case it is tried last."""
     scene = Scene(Target.LEADER, leader=3)
     assert scene.choices() == {"c": 200}
     scene.loads.lost("c")
@@ -178,21 +182,21 @@ def test_writes_go_to_the_leader_and_without_one_to_any_voter() -> None:
     assert not scene.choice()
 
 
-def test_a_required_replica_is_the_only_place() -> None:
-    """No other is asked instead."""
+def test_a_required_replica_is_the_only_candidate() -> None:
+    """If a request requires one replica, no other replica is ever chosen."""
     scene = Scene(Target.EXACT, leader=1)
     assert scene.choices() == {"b": 200}
     scene.attempts.tried.add("b")
     assert not scene.choice()
 
 
-def test_a_learner_serves_nobody() -> None:
-    """It may be far behind, or empty."""
+def test_a_learner_is_never_chosen() -> None:
+    """A learner gets no requests, because it may be empty or far behind."""
     assert set(Scene(learner=2).choices()) == {"a", "c"}
 
 
-def test_whole_cluster_calls_go_to_who_leads_it_once_that_is_known() -> None:
-    """The leader of the meta group is found like any other."""
+def test_cluster_wide_calls_go_to_the_meta_leader_once_it_is_known() -> None:
+    """The leader of the meta group is learned from NOT_LEADER like the leader of a shard."""
     scene = Scene()
     scene.attempts = Attempts(Goal(CLUSTER, Target.ANY), Retries(chance=random.Random(7)))
     assert set(scene.choices()) == {"a", "b", "c"}
@@ -201,15 +205,15 @@ def test_whole_cluster_calls_go_to_who_leads_it_once_that_is_known() -> None:
     assert scene.choices() == {"c": 200}
 
 
-def test_the_time_of_connecting_says_nothing() -> None:
-    """The first answer of each node."""
+def test_the_connection_time_is_not_sampled() -> None:
+    """The first response of a node does not affect its cost, because it includes connecting."""
     scene = Scene()
     scene.takes("a", 9.0, times=0)
     assert scene.loads.cost("a") == scene.loads.cost("b")
 
 
-def test_p95_is_of_the_newest_calls_of_a_kind() -> None:
-    """Unknown at first; one slow call in twenty does not move it, and old ones are forgotten."""
+def test_p95_uses_the_newest_samples_of_each_kind() -> None:
+    """The 95th percentile needs enough samples, ignores rare outliers, and forgets old samples."""
     hedging = Hedging()
     for number in range(SAMPLES_MIN - 1):
         hedging.took("list", 1.0 if number % 25 == 0 else 0.01)

@@ -1,4 +1,4 @@
-"""What a Call says next: without a node, a clock or an event loop."""
+"""A RoutedCall prescribes the right steps, tested without nodes, real time or an event loop."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ READ = Goal(1, Target.ANY)
 
 
 class Scene:
-    """Nodes a, b and c, of which a leads; and time that stands still."""
+    """A balancer for nodes a, b and c, with a as the leader, and a fake clock."""
 
     def __init__(self) -> None:
         self.clock = Clock()
@@ -30,14 +30,16 @@ class Scene:
 
 
 def asked(call: Call) -> str:
-    """Who is to be asked now."""
+    """Take the call's next step, which must be an attempt, and return the attempt's address."""
     step = call.next()
     assert isinstance(step, Ask), step
     return step.place.address
 
 
-def test_a_write_goes_to_the_leader_and_on_to_the_one_that_it_names() -> None:
-    """Without a pause; the next write goes there at once."""
+def test_a_write_follows_a_redirect_to_the_new_leader() -> None:
+    """A write follows NOT_LEADER without a pause, and the next write goes directly to that
+    leader.
+    """
     scene = Scene()
     call = scene.call(WRITE)
     assert asked(call) == "a"
@@ -48,8 +50,8 @@ def test_a_write_goes_to_the_leader_and_on_to_the_one_that_it_names() -> None:
     assert asked(scene.call(WRITE)) == "c"
 
 
-def test_an_election_is_waited_out_in_rounds_until_the_deadline() -> None:
-    """Each replica once, then a pause; in the end the last error is the caller's."""
+def test_an_election_is_awaited_in_rounds_until_the_deadline() -> None:
+    """Each round tries every replica and then pauses. At the deadline, the last error is raised."""
     scene = Scene()
     call, round_ = scene.call(WRITE, 1.0), set()
     for _ in range(3):
@@ -65,8 +67,8 @@ def test_an_election_is_waited_out_in_rounds_until_the_deadline() -> None:
         call.failed(errors.NoLeaderError())
 
 
-def test_a_node_with_a_newer_map_has_it_fetched() -> None:
-    """Then all may be asked again; the same epoch is no reason to fetch anything."""
+def test_a_stale_route_triggers_a_map_refresh() -> None:
+    """STALE_ROUTE causes a refresh and a new round only if the node's epoch is newer."""
     scene = Scene()
     call = scene.call(WRITE)
     assert asked(call) == "a"
@@ -81,8 +83,10 @@ def test_a_node_with_a_newer_map_has_it_fetched() -> None:
     assert scene.balancer.stale_routes == 2
 
 
-def test_patience_is_for_leaders_and_for_reads_whose_times_are_known() -> None:
-    """A stream is just waited for, and so is whatever is tried again."""
+def test_only_leader_calls_and_known_reads_have_a_slow_threshold() -> None:
+    """Leader calls and first reads of known latency can count as slow; streams and retries
+    cannot.
+    """
     scene = Scene()
     experienced(scene.balancer.hedging, KIND)
 
@@ -104,8 +108,8 @@ def test_patience_is_for_leaders_and_for_reads_whose_times_are_known() -> None:
     assert patience_s(call) is None
 
 
-def test_a_call_that_gets_more_time_remembers_what_it_may_have_done() -> None:
-    """It ended when its share was over, and goes on with what others have left."""
+def test_an_extended_call_remembers_an_unknown_outcome() -> None:
+    """A call that continues with an extended deadline still ends with COMMIT_UNKNOWN."""
     scene = Scene()
     call = scene.call(WRITE, 1.0)
     asked(call)
@@ -119,8 +123,8 @@ def test_a_call_that_gets_more_time_remembers_what_it_may_have_done() -> None:
         call.failed(errors.NoLeaderError())
 
 
-def test_a_replica_that_is_nowhere() -> None:
-    """No try, and no waiting for it."""
+def test_an_unknown_replica_fails_without_an_attempt() -> None:
+    """A request for a replica that is not in the map fails without any attempt or pause."""
     with pytest.raises(errors.ReplicaNotFoundError):
         Scene().call(Goal(1, Target.EXACT, replica_id=9)).next()
 

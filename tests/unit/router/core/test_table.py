@@ -1,4 +1,4 @@
-"""The routing table and the method table."""
+"""The routing table tracks maps and leaders, and the method table covers the whole API."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from mailraft.wire.credentials import Insecure
 
 
 def table_of(nodes: int = 3, shards: int = 4) -> RoutingTable:
-    """A map with addresses a1, a2, ..."""
+    """Return a routing table whose nodes have the addresses a1, a2 and so on."""
     cluster = FakeCluster(nodes, shards)
     for node in cluster.nodes.values():
         node.address = f"a{node.number}"
@@ -41,7 +41,7 @@ def test_every_public_rpc_is_routed() -> None:
 
 
 def test_routes_follow_the_conventions_of_the_api() -> None:
-    """account_id in field 1 goes by account; request_id in field 2 means a mutation."""
+    """Reads and writes have account_id in field 1, and read_options or request_id in field 2."""
     for each in METHODS.values():
         fields = each.request.DESCRIPTOR.fields_by_name
         by_account = each.route in {Route.READ, Route.WRITE}
@@ -56,21 +56,23 @@ def test_routes_follow_the_conventions_of_the_api() -> None:
 
 
 def test_everything_in_a_batch_is_a_known_call() -> None:
-    """BatchItem has no kind that the table lacks."""
+    """Every request type in BatchItem corresponds to a method in the method table."""
     for field in batch_pb2.BatchItem.DESCRIPTOR.oneofs_by_name["request"].fields:
         assert any(each.batch_field == field.name for each in METHODS.values()), field.name
 
 
-def test_a_request_tells_its_call_and_account() -> None:
-    """Each call has its own request type."""
+def test_a_request_identifies_its_method_and_account() -> None:
+    """The type of a request identifies its method, and its account_id field identifies the
+    account.
+    """
     request = mailbox_pb2.GetMailboxRequest(account_id="alice")
     assert method_of(request).name == "GetMailbox"
     assert account_of(request) == "alice"
     assert not account_of(cluster_pb2.ListNodesRequest())
 
 
-def test_what_may_be_sent_again() -> None:
-    """Reads, and mutations of which every part has a request_id."""
+def test_only_mutations_with_request_ids_are_idempotent() -> None:
+    """A mutation is safe to send again only if every part of it has a request_id."""
     deliver = METHODS["/mailraft.v1.MessageService/DeliverMessages"]
     whole = [delivery_pb2.Delivery(request_id=b"1")]
     request = delivery_pb2.DeliverMessagesRequest
@@ -82,7 +84,7 @@ def test_what_may_be_sent_again() -> None:
 
 
 def test_the_higher_term_wins() -> None:
-    """An older hint changes nothing, in whatever order they come."""
+    """A leader hint with a lower term is ignored, in whatever order the hints arrive."""
     table = table_of()
     assert table.hint(0, term=5, node_id=2)
     assert not table.hint(0, term=4, node_id=3)
@@ -91,21 +93,25 @@ def test_the_higher_term_wins() -> None:
     assert table.leader(0)
     table.doubt(0, "a2")
     assert table.leader(0) is None
-    assert not table.hint(0, term=4, node_id=3), "a doubt does not forget the term"
+    assert not table.hint(0, term=4, node_id=3), (
+        "the term must survive when the leader is forgotten"
+    )
     assert table.hint(0, term=5, node_id=2)
 
 
 def test_a_leader_that_the_map_does_not_know_is_reached_by_its_address() -> None:
-    """The map may be older than the leader."""
+    """A leader that is not yet in the cluster map is reached at the address from NOT_LEADER."""
     table = table_of()
     detail = error_pb2.NotLeader(shard=1, term=9, leader_node_id=77, leader_address="h:7")
     assert table.learn(1, errors.NotLeaderError(detail=detail))
     assert table.leader(1).address == "h:7"  # type: ignore[union-attr]  # asserted
-    assert not table.learn(2, errors.NotLeaderError(detail=detail)), "it is of another shard"
+    assert not table.learn(2, errors.NotLeaderError(detail=detail)), "the hint is for another shard"
 
 
-def test_only_a_newer_map_of_the_same_cluster_is_taken() -> None:
-    """Epochs rise; another cluster is a mistake."""
+def test_only_a_newer_map_of_the_same_cluster_is_installed() -> None:
+    """A map is installed only if its epoch is higher, and a map of another cluster raises an
+    error.
+    """
     table = table_of()
     newer = cluster_pb2.ClusterMap()
     newer.CopyFrom(table.topology.map)
@@ -115,14 +121,14 @@ def test_only_a_newer_map_of_the_same_cluster_is_taken() -> None:
     table.hint(0, term=9, node_id=2)
     assert table.install(newer)
     assert table.epoch == 5
-    assert table.leader(0) is None, "its leader has another address now"
+    assert table.leader(0) is None, "the leader's address has changed"
     newer.cluster_id = "other"
     with pytest.raises(WrongClusterError):
         table.install(newer)
 
 
-def test_a_map_with_a_hole_is_refused() -> None:
-    """Every slot has a shard."""
+def test_a_map_with_a_gap_is_rejected() -> None:
+    """A cluster map in which some slot has no shard is rejected."""
     broken = cluster_pb2.ClusterMap()
     broken.CopyFrom(table_of().topology.map)
     del broken.slots[1]
@@ -131,7 +137,7 @@ def test_a_map_with_a_hole_is_refused() -> None:
 
 
 async def test_waiting_for_a_change() -> None:
-    """Returns when something is new, or when the time is over."""
+    """wait_for_change returns when the routing table changes or when its timeout expires."""
     nodes = Nodes(table_of().topology.map, Pool(Insecure()))
     version = nodes.table.version
     await nodes.wait_for_change(version, 0.01)

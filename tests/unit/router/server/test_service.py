@@ -1,4 +1,4 @@
-"""The router process: every service forwarded, over real connections on both sides."""
+"""The router process forwards every service, tested with real connections on both sides."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from mailraft.wire.metadata import ACCOUNT_KEY
 async def routed(
     nodes: int = 3, shards: int = 4, **options: Any
 ) -> AsyncIterator[tuple[FakeCluster, RouterServer, grpc.aio.Channel]]:
-    """A cluster of fakes, a router before it, a channel to the router."""
+    """Yield a fake cluster, a router in front of it, and a channel to the router."""
     async with fake_cluster(nodes, shards) as cluster:
         router = await serve(cluster.map(), INSECURE, "127.0.0.1:0", **options)
         try:
@@ -47,7 +47,7 @@ async def routed(
 
 
 async def call(channel: grpc.aio.Channel, request: Any, **options: Any) -> Any:
-    """A unary call by the type of its request."""
+    """Send a unary request to the method that its type names, and return the response."""
     name = type(request).__name__.removesuffix("Request")
     each = method(name)
     stub = channel.unary_unary(
@@ -59,7 +59,7 @@ async def call(channel: grpc.aio.Channel, request: Any, **options: Any) -> Any:
 
 
 async def test_calls_reach_the_nodes() -> None:
-    """Deliveries, reads, mutations and administration."""
+    """The router forwards deliveries, reads, mutations and administrative calls to the nodes."""
     async with routed() as (cluster, _, channel):
         accounts = [cluster.account_in(shard) for shard in range(4)]
         request = delivery_pb2.DeliverMessagesRequest(
@@ -75,8 +75,10 @@ async def test_calls_reach_the_nodes() -> None:
         assert cluster.total("GetSettings") == 1
 
 
-async def test_the_account_in_the_metadata_must_be_the_requests() -> None:
-    """A proxy in between may rely on it."""
+async def test_the_account_in_the_metadata_must_match_the_request() -> None:
+    """The router rejects a request whose account differs from the metadata, so proxies can trust
+    it.
+    """
     async with routed() as (cluster, _, channel):
         read = message_service_pb2.GetMessageRequest(account_id="alïce", message_id="M5")
         await call(channel, read, metadata=((ACCOUNT_KEY, "al%C3%AFce"),))
@@ -88,8 +90,10 @@ async def test_the_account_in_the_metadata_must_be_the_requests() -> None:
         assert cluster.total("GetMessage") == 1
 
 
-async def test_an_error_of_a_node_comes_through_as_it_was() -> None:
-    """Reason, message and details, even ones that this router does not know."""
+async def test_an_error_of_a_node_is_forwarded_unchanged() -> None:
+    """A node's error keeps its reason, message and details, even if the router does not know
+    them.
+    """
     async with routed(nodes=1, shards=1) as (cluster, _, channel):
         info = error_details_pb2.ErrorInfo(domain="mailraft", reason="FROM_THE_FUTURE")
         status = status_pb2.Status(code=9, message="not yet")
@@ -108,7 +112,9 @@ async def test_an_error_of_a_node_comes_through_as_it_was() -> None:
 
 
 async def test_a_router_follows_the_map() -> None:
-    """Without a call that fails first; an older map, and one of another cluster, change nothing."""
+    """The router installs a newer map without any failed call, and ignores older or foreign
+    maps.
+    """
     async with routed(nodes=1, shards=1) as (cluster, server, _):
         table = server.dispatcher.table
         known = table.epoch
@@ -123,18 +129,18 @@ async def test_a_router_follows_the_map() -> None:
 
 
 async def test_the_deadline_is_passed_on() -> None:
-    """What is left of it, for one try at most."""
+    """A node gets the remaining time of the caller's deadline, limited to the attempt timeout."""
     async with routed(nodes=1, shards=1) as (cluster, _, channel):
         request = mailbox_pb2.CreateMailboxRequest(account_id="a", request_id=b"1")
         await call(channel, request, timeout=0.8)
         await call(channel, request)
         first, second = cluster.nodes[1].deadlines_s
         assert 0.4 < first < 0.85
-        assert 4.5 < second < 5.5  # half of the 10 s; gRPC rounds up, and the way takes time
+        assert 4.5 < second < 5.5  # This is half of the default deadline, with a margin.
 
 
 async def test_streams_pass_through() -> None:
-    """Downloads, uploads, and the cluster map."""
+    """The router forwards download and upload streams, and serves the stream of cluster maps."""
     async with routed() as (cluster, _, channel):
         account = cluster.account_in(2)
         parts = [blob_pb2.DownloadBlobResponse(chunk=blob_pb2.BlobChunk(data=b"x"))] * 2
@@ -179,7 +185,7 @@ async def test_streams_pass_through() -> None:
 
 
 async def test_a_watch_follows_accounts_of_several_nodes() -> None:
-    """One stream; a node that ends is told for each of its accounts, and left for another."""
+    """One watch covers accounts on several nodes, and can resubscribe after a node has failed."""
     async with routed() as (cluster, _, channel):
         each = method("Watch")
         stub: Any = channel.stream_stream(
@@ -216,7 +222,9 @@ async def test_a_watch_follows_accounts_of_several_nodes() -> None:
 
 
 async def test_accounts_of_all_shards_are_listed_in_pages() -> None:
-    """Each once; a shard that cannot be read is named when the caller takes that."""
+    """ListAccounts returns each account once, and names unreadable shards if the caller allows
+    it.
+    """
     async with routed(nodes=1, shards=4) as (cluster, _, channel):
 
         async def accounts(request: Any) -> account_pb2.ListAccountsResponse:
@@ -252,7 +260,9 @@ async def test_accounts_of_all_shards_are_listed_in_pages() -> None:
 
 
 async def test_health_and_reflection_name_every_service() -> None:
-    """SERVING until the router stops; then watchers and streams are told."""
+    """Every service reports SERVING until the router stops, which notifies watchers and ends
+    streams.
+    """
     async with routed() as (_, router, channel):
         health: Any = health_pb2_grpc.HealthStub(channel)
         for service in ("", *SERVICES):
@@ -283,8 +293,8 @@ async def test_health_and_reflection_name_every_service() -> None:
             await stopping
 
 
-async def test_capabilities_come_from_a_node_or_from_who_started_the_router() -> None:
-    """Levels are the cluster's, so a router does not invent them."""
+async def test_capabilities_come_from_a_node_or_from_the_routers_arguments() -> None:
+    """The router returns the capabilities that it was started with, or otherwise asks a node."""
     async with routed() as (cluster, _, channel):
         await call(channel, cluster_pb2.GetCapabilitiesRequest())
         assert cluster.total("GetCapabilities") == 1
