@@ -39,8 +39,8 @@ def test_a_cluster_gets_an_authority_and_its_certificates(tmp_path: Path) -> Non
     assert set(info.hosts) >= {"localhost", "127.0.0.1", "::1", "mailraft", "mail.example.org"}
 
 
-def test_keys_are_for_their_owner_only(tmp_path: Path) -> None:
-    """Nobody else can read a private key or list the folder."""
+def test_keys_are_readable_only_by_their_owner(tmp_path: Path) -> None:
+    """Other users can neither read a private key nor list the certificate directory."""
     folder = tmp_path / "certs"
     authority.ensure(folder, NAMES)
     keys = list(folder.glob("*.key"))
@@ -49,16 +49,18 @@ def test_keys_are_for_their_owner_only(tmp_path: Path) -> None:
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
 
 
-def test_making_again_changes_nothing(tmp_path: Path) -> None:
-    """What is there stays, so that a running cluster keeps its identity."""
+def test_ensure_is_idempotent(tmp_path: Path) -> None:
+    """Valid certificates are kept, so that a running cluster keeps its identity."""
     authority.ensure(tmp_path, NAMES)
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     assert authority.ensure(tmp_path, NAMES) == []
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
-def test_what_does_not_fit_is_made_again(tmp_path: Path) -> None:
-    """A lost key, another role, a missing host or another authority: a new certificate."""
+def test_an_unsuitable_certificate_is_reissued(tmp_path: Path) -> None:
+    """A certificate is reissued if its key is lost, or its role, hosts or authority do not
+    match.
+    """
     authority.ensure(tmp_path, NAMES)
     (tmp_path / "client.key").unlink()
     assert authority.ensure(tmp_path, NAMES) == ["client"]
@@ -69,10 +71,10 @@ def test_what_does_not_fit_is_made_again(tmp_path: Path) -> None:
     assert authority.ensure(tmp_path, [("admin", Role.OPERATOR)]) == ["ca", "admin"]
 
 
-def test_a_certificate_near_its_end_is_made_again(
+def test_a_certificate_near_expiry_is_reissued(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So that a folder that is used every day never runs out."""
+    """A certificate is renewed before it expires, so a directory in daily use stays valid."""
     monkeypatch.setattr(authority, "CERTIFICATE_DAYS", authority.RENEW_DAYS - 1)
     authority.ensure(tmp_path, NAMES)
     monkeypatch.undo()
@@ -82,9 +84,9 @@ def test_a_certificate_near_its_end_is_made_again(
 
 
 @pytest.mark.parametrize("lost", ["client.key", "client.pem", "ca.key"])
-def test_what_is_made_again_is_as_narrow_as_before(tmp_path: Path, lost: str) -> None:
-    """A certificate that was limited to some accounts is not for all of them one day: not when it
-    runs out, when its key is gone, while it is being replaced, or under another authority.
+def test_a_reissued_certificate_keeps_its_restrictions(tmp_path: Path, lost: str) -> None:
+    """A reissued certificate keeps its account restrictions, whatever made the reissue
+    necessary.
     """
     authority.ensure(tmp_path, NAMES)
     limits = ["team-*", "anna@example.org"]
@@ -104,43 +106,43 @@ def test_what_is_made_again_is_as_narrow_as_before(tmp_path: Path, lost: str) ->
     assert client.days_left(dt.datetime.now(dt.UTC)) > authority.RENEW_DAYS
 
 
-def test_a_limited_certificate_does_not_become_an_operators(tmp_path: Path) -> None:
-    """It is told, and stays as it is."""
+def test_a_restricted_certificate_does_not_gain_the_operator_role(tmp_path: Path) -> None:
+    """A restricted certificate named admin causes an error and is left unchanged."""
     authority.ensure(tmp_path, NAMES)
     authority.issue(tmp_path, "admin", Role.SERVICE, accounts=["anna"])
     before = (tmp_path / "admin.pem").read_bytes()
-    with pytest.raises(CertificateError, match=r"admin\.pem is limited to accounts"):
+    with pytest.raises(CertificateError, match=r"admin\.pem is restricted to accounts"):
         authority.ensure(tmp_path, NAMES)
     assert (tmp_path / "admin.pem").read_bytes() == before
 
 
-def test_an_authority_without_its_key_makes_nothing(tmp_path: Path) -> None:
-    """A new authority in its place would lock out everybody who trusts the old one."""
+def test_an_authority_without_its_key_is_not_replaced(tmp_path: Path) -> None:
+    """A missing ca.key is an error, because a new CA would lock out all who trust the old one."""
     authority.ensure(tmp_path, NAMES)
     (tmp_path / "ca.key").unlink()
-    with pytest.raises(CertificateError, match=r"ca\.key is not"):
+    with pytest.raises(CertificateError, match=r"ca\.key does not"):
         authority.ensure(tmp_path, NAMES)
 
 
 def test_damaged_files_are_named(tmp_path: Path) -> None:
-    """The message says which file to remove."""
+    """The error for a damaged certificate names its file."""
     authority.ensure(tmp_path, NAMES)
     (tmp_path / "client.pem").write_text("no certificate")
-    with pytest.raises(CertificateError, match=r"client\.pem is no certificate"):
+    with pytest.raises(CertificateError, match=r"client\.pem is not a certificate"):
         authority.ensure(tmp_path, NAMES)
-    with pytest.raises(CertificateError, match=r"client\.pem is no certificate"):
+    with pytest.raises(CertificateError, match=r"client\.pem is not a certificate"):
         authority.inspect(tmp_path)
 
 
 def test_no_certificates(tmp_path: Path) -> None:
-    """An empty folder says what to do."""
+    """The error for an empty certificate directory suggests `mailraft certs init`."""
     with pytest.raises(CertificateError) as caught:
         authority.inspect(tmp_path)
     assert "mailraft certs init" in caught.value.hint
 
 
-def test_they_work_for_mutual_tls(tmp_path: Path) -> None:
-    """A client with a certificate of ours gets through, one without does not."""
+def test_the_certificates_work_for_mutual_tls(tmp_path: Path) -> None:
+    """A TLS client with one of the certificates is accepted, and one without any is rejected."""
     authority.ensure(tmp_path, NAMES)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(tmp_path / "node-1.pem", tmp_path / "node-1.key")
@@ -176,9 +178,10 @@ def test_they_work_for_mutual_tls(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("file", ["ca.pem", "node-1.pem", "node-1.key"])
-def test_a_flipped_bit_is_seen_before_it_is_presented(tmp_path: Path, file: str) -> None:
-    """What is signed, and what signs it: a process does not start with it, and says which file it
-    is. A few bits mean nothing: of the text, and by whom an authority says that it was signed.
+def test_a_flipped_bit_is_detected_before_use(tmp_path: Path, file: str) -> None:
+    """A flipped bit in a certificate, key or CA file is detected, and the error names the file.
+
+    The only exceptions are bits without meaning: PEM formatting, and the CA's own issuer name.
     """
     authority.ensure(tmp_path, NAMES)
     path, seed = tmp_path / file, 7
@@ -197,13 +200,13 @@ def test_a_flipped_bit_is_seen_before_it_is_presented(tmp_path: Path, file: str)
 
 
 def _authority(pem: bytes) -> tuple[x509.Name, object]:
-    """What others are checked against."""
+    """Return the subject and public key of a CA, against which other certificates are verified."""
     certificate = x509.load_pem_x509_certificate(pem)
     return certificate.subject, certificate.public_key()
 
 
 def _meaning(pem: bytes) -> bytes:
-    """What the lines of a PEM file stand for."""
+    """Return the decoded content of a PEM file."""
     lines = pem.replace(b"\r", b"\n").splitlines()
     body = b"".join(line for line in lines if not line.startswith(b"-----"))
     return base64.b64decode(body)

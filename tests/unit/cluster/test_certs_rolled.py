@@ -1,4 +1,4 @@
-"""From one authority to another: the three steps, in their order only, and none by accident."""
+"""Tests of replacing the certificate authority in three ordered, resumable steps."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from mailraft.wire.server.access import Role
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """An authority and what a cluster of one node needs."""
+    """Return a directory with a CA and the certificates of a one-node cluster."""
     authority.ensure(tmp_path, authority.names_of([1]))
     return tmp_path
 
@@ -25,7 +25,7 @@ def _trusted(folder: Path) -> list[x509.Certificate]:
 
 
 def _signer(folder: Path, name: str) -> x509.Certificate:
-    """Which of the trusted ones signed it; fails if none did."""
+    """Return the trusted CA that signed the certificate, or fail the test if there is none."""
     (certificate,) = x509.load_pem_x509_certificates((folder / f"{name}.pem").read_bytes())
     for each in _trusted(folder):
         try:
@@ -33,7 +33,7 @@ def _signer(folder: Path, name: str) -> x509.Certificate:
         except Exception:  # noqa: BLE001, S112  # of another
             continue
         return each
-    pytest.fail(f"nobody who is trusted signed {name}")
+    pytest.fail(f"no trusted authority signed {name}")
 
 
 def _contents(folder: Path) -> dict[str, bytes]:
@@ -41,7 +41,7 @@ def _contents(folder: Path) -> dict[str, bytes]:
 
 
 def test_three_steps_lead_to_a_new_authority(folder: Path) -> None:
-    """Two are trusted in between; who signs changes in the second step, with every certificate."""
+    """Both CAs are trusted until the last step, and the second step reissues every certificate."""
     (old,) = _trusted(folder)
     assert authority.roll(folder, Step.TRUST) == ["ca-next"]
     first, new = _trusted(folder)
@@ -62,18 +62,18 @@ def test_three_steps_lead_to_a_new_authority(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("taken", "step", "hint"),
     [
-        ((), Step.SIGN, "begin: --authority trust"),
-        ((), Step.FORGET, "begin: --authority trust"),
-        ((Step.TRUST,), Step.TRUST, "go on: --authority sign"),
-        ((Step.TRUST,), Step.FORGET, "first: --authority sign"),
-        ((Step.TRUST, Step.SIGN), Step.SIGN, "begin: --authority trust"),
-        ((Step.TRUST, Step.SIGN, Step.FORGET), Step.FORGET, "begin: --authority trust"),
+        ((), Step.SIGN, "start with --authority trust"),
+        ((), Step.FORGET, "start with --authority trust"),
+        ((Step.TRUST,), Step.TRUST, "continue with --authority sign"),
+        ((Step.TRUST,), Step.FORGET, "run --authority sign first"),
+        ((Step.TRUST, Step.SIGN), Step.SIGN, "start with --authority trust"),
+        ((Step.TRUST, Step.SIGN, Step.FORGET), Step.FORGET, "start with --authority trust"),
     ],
 )
 def test_a_step_out_of_order_changes_nothing(
     folder: Path, taken: tuple[Step, ...], step: Step, hint: str
 ) -> None:
-    """It says which is next."""
+    """A step that is out of order changes no file, and the hint names the correct next step."""
     for each in taken:
         authority.roll(folder, each)
     before = _contents(folder)
@@ -84,19 +84,19 @@ def test_a_step_out_of_order_changes_nothing(
 
 
 def test_an_authority_is_not_forgotten_while_it_is_needed(folder: Path) -> None:
-    """A certificate that it signed would be refused everywhere."""
+    """The old CA cannot be dropped while a certificate that it signed is still in use."""
     authority.roll(folder, Step.TRUST)
     kept = (folder / "client.pem").read_bytes()
     authority.roll(folder, Step.SIGN)
     (folder / "client.pem").write_bytes(kept)
-    with pytest.raises(CertificateError, match="signed client"):
+    with pytest.raises(CertificateError, match="still signed by the old authority: client"):
         authority.roll(folder, Step.FORGET)
     authority.rotate(folder)
     assert authority.roll(folder, Step.FORGET) == ["ca"]
 
 
 def test_dry_runs_change_nothing(folder: Path) -> None:
-    """They tell what would be made, and refuse what would be refused."""
+    """A dry run changes no file and reports the same certificates as the real run."""
     for step in Step:
         before = _contents(folder)
         told = authority.roll(folder, step, dry_run=True)
@@ -105,8 +105,8 @@ def test_dry_runs_change_nothing(folder: Path) -> None:
         assert authority.roll(folder, step) == told
 
 
-def test_without_the_key_of_the_authority_nothing_is_made(folder: Path) -> None:
-    """Neither certificates nor steps."""
+def test_nothing_is_issued_without_the_key_of_the_authority(folder: Path) -> None:
+    """Without ca.key, both certificate rotation and every step of a CA replacement fail."""
     (folder / "ca.key").unlink()
     for step in Step:
         with pytest.raises(CertificateError):
@@ -116,10 +116,10 @@ def test_without_the_key_of_the_authority_nothing_is_made(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["ca", "ca-next", "", "../x", "a/b", "a\nb", "ü", ".hidden"])
-def test_some_names_are_given_to_nobody(folder: Path, name: str) -> None:
-    """Those of the authority, and what is no plain file name."""
+def test_invalid_certificate_names_are_rejected(folder: Path, name: str) -> None:
+    """The CA's own names, and names that are not plain file names, are rejected."""
     before = _contents(folder)
-    with pytest.raises(CertificateError, match="cannot be the name"):
+    with pytest.raises(CertificateError, match="is not a valid certificate name"):
         authority.issue(folder, name, Role.SERVICE)
     assert _contents(folder) == before
 
@@ -129,11 +129,11 @@ class _CutOffError(Exception):
 
 
 @pytest.mark.parametrize("step", Step)
-def test_a_step_that_was_cut_off_is_taken_again(
+def test_an_interrupted_step_can_be_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: Step
 ) -> None:
-    """Wherever it was: until then every certificate there is trusted, and then all is as it would
-    have been without.
+    """After a crash at any point of a step, all certificates stay trusted and a rerun completes
+    it.
     """
     taken = [Step.TRUST, Step.SIGN, Step.FORGET]
     crashes = 0
@@ -155,7 +155,7 @@ def test_a_step_that_was_cut_off_is_taken_again(
                 _signer(folder, name)
         try:
             authority.roll(folder, step)
-        except CertificateError:  # all but its last file was gone
+        except CertificateError:  # The step had completed except for removing its last file.
             assert not (folder / "ca-next.pem").exists()
         for after in taken[taken.index(step) + 1 :]:
             authority.roll(folder, after)
@@ -166,7 +166,9 @@ def test_a_step_that_was_cut_off_is_taken_again(
 
 
 def _die_after(dies: pytest.MonkeyPatch, changes: int) -> None:
-    """The process ends before the change to a file that follows so many."""
+    """Make file replacements and deletions raise after the given number of them, simulating a
+    crash.
+    """
     left = changes
     for kind in ("replace", "unlink"):
         real = getattr(Path, kind)

@@ -1,4 +1,4 @@
-"""mailraft check hash and check blobs, on three nodes that take mail meanwhile."""
+"""Tests of `mailraft check hash` and `check blobs` on three nodes that are receiving mail."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ OK, FAILED, UNAVAILABLE = 0, 1, 3
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """All three are up, one leads, and alice has five messages."""
+    """Yield three running nodes with a leader, and an account alice with five messages."""
     async with all_up(tmp_path, messages=5) as found:
         yield found
 
 
 async def check(nodes: Nodes, what: str, *more: str) -> tuple[int, str]:
-    """Run the command; its exit status and what it prints."""
+    """Run a `mailraft check` subcommand and return its exit status and output."""
     server = nodes.map.nodes[next(iter(nodes.running)) - 1].address
     arguments = ("check", what, "--server", server, "--insecure", *more)
     process = await asyncio.create_subprocess_exec(
@@ -56,7 +56,7 @@ async def check(nodes: Nodes, what: str, *more: str) -> tuple[int, str]:
 
 @asynccontextmanager
 async def under_writes(nodes: Nodes) -> AsyncIterator[None]:
-    """Mail comes in all along."""
+    """Deliver messages continuously for the duration of the block."""
     async with nodes.client() as mail:
 
         async def on_and_on() -> None:
@@ -74,8 +74,8 @@ async def under_writes(nodes: Nodes) -> AsyncIterator[None]:
 
 
 @pytest.mark.timeout(90)
-async def test_hash_of_a_sound_cluster(nodes: Nodes) -> None:
-    """One line a shard, at rest and under writes; the same as JSON."""
+async def test_hash_of_a_healthy_cluster(nodes: Nodes) -> None:
+    """`check hash` reports matching replicas, at rest and under writes, as text and as JSON."""
     assert await check(nodes, "hash") == (OK, f"s{SHARD} @{nodes.applied(1)[0]}: 3/3 match\n")
     async with under_writes(nodes):
         status, told = await check(nodes, "hash")
@@ -91,10 +91,10 @@ async def test_hash_of_a_sound_cluster(nodes: Nodes) -> None:
 async def test_hash_names_the_replica_that_differs(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also before it has found out itself, and after it has stepped aside."""
+    """A diverged replica is reported both before and after it has quarantined itself."""
     monkeypatch.setattr(digest_exchange, "COMPARE_S", 600.0)
     broken = next(number for number in (1, 2, 3) if number != nodes.leader)
-    await asyncio.sleep(2.5)  # a turn of the exchange that was under way
+    await asyncio.sleep(2.5)  # Let a digest exchange in progress finish.
     break_apply(nodes, broken)
     async with nodes.client() as mail:
         await deliver(mail, 1)
@@ -114,8 +114,8 @@ async def test_hash_names_the_replica_that_differs(
 
 
 @pytest.mark.timeout(90)
-async def test_hash_tells_who_is_missing(nodes: Nodes) -> None:
-    """Two of three agree, and the third cannot be asked: not wrong, and not checked."""
+async def test_hash_reports_an_unreachable_replica(nodes: Nodes) -> None:
+    """An unreachable replica is reported as unchecked, not as different, with exit status 3."""
     gone = next(number for number in (1, 2, 3) if number != nodes.leader)
     await nodes.stop(gone)
     status, told = await check(nodes, "hash")
@@ -129,7 +129,7 @@ async def test_hash_tells_who_is_missing(nodes: Nodes) -> None:
 
 
 def put_body(nodes: Nodes, number: int, index: int, ordinal: int, body: bytes | None) -> None:
-    """Store or remove a body behind the engine's back."""
+    """Store or delete a body directly in RocksDB, bypassing the engine."""
     store = nodes.store(number)
     key = keys.body(SHARD, store._state(SHARD).birth.generation, index, ordinal)
     batch = store._backend.batch()
@@ -141,13 +141,13 @@ def put_body(nodes: Nodes, number: int, index: int, ordinal: int, body: bytes | 
 
 
 def first_body(nodes: Nodes, number: int) -> tuple[int, int]:
-    """Where the first body that a message refers to lies."""
+    """Return the (index, ordinal) of the first body that a node stores."""
     return keys.body_position(next(nodes.store(number).bodies(SHARD))[0])
 
 
 @pytest.mark.timeout(90)
-async def test_blobs_of_a_sound_cluster(nodes: Nodes) -> None:
-    """Every body is referred to, on each replica, at rest and under writes."""
+async def test_blobs_of_a_healthy_cluster(nodes: Nodes) -> None:
+    """`check blobs` finds every body referenced on each replica, at rest and under writes."""
     status, told = await check(nodes, "blobs")
     index = nodes.applied(1)[0]
     counts = f"s{SHARD} {{}} @{index}: 5 stored, 5 referenced, 0 waiting, 0 missing, 0 orphans"
@@ -161,8 +161,8 @@ async def test_blobs_of_a_sound_cluster(nodes: Nodes) -> None:
 
 
 @pytest.mark.timeout(90)
-async def test_blobs_that_wait_are_no_orphans(nodes: Nodes) -> None:
-    """A retry brings a body that nobody takes: it is known until it is removed."""
+async def test_bodies_awaiting_removal_are_not_orphans(nodes: Nodes) -> None:
+    """The unused body of a retried delivery counts as waiting until it is removed."""
     same = RequestIds().next()
     async with nodes.client() as mail:
         for _ in range(3):
@@ -175,10 +175,10 @@ async def test_blobs_that_wait_are_no_orphans(nodes: Nodes) -> None:
 
 @pytest.mark.timeout(90)
 async def test_a_missing_body_and_an_orphan_are_named(nodes: Nodes) -> None:
-    """One replica has lost a body and another has one too many: each is told by its id."""
+    """`check blobs` reports a missing body and an orphaned body, each by its ID."""
     index, ordinal = first_body(nodes, 2)
     put_body(nodes, 2, index, ordinal, None)
-    put_body(nodes, 3, index, 99, b"nobody knows of it")
+    put_body(nodes, 3, index, 99, b"unreferenced body")
     status, told = await check(nodes, "blobs")
     lines = told.splitlines()
     assert status == FAILED
@@ -196,9 +196,9 @@ async def test_a_missing_body_and_an_orphan_are_named(nodes: Nodes) -> None:
     assert document["replicas"][2]["first_orphans"] == [f"{index}-99"]
 
 
-def test_what_is_stored_for_the_log_is_no_orphan(tmp_path: Path) -> None:
-    """A body that was removed stays while its entry is in the log, and one whose entry is not
-    applied yet is not looked at.
+def test_bodies_kept_for_the_log_are_not_orphans(tmp_path: Path) -> None:
+    """A deleted body is not an orphan while its entry is in the log, and unapplied bodies are
+    skipped.
     """
     store = Store.open(tmp_path, cluster_id="c", node=1)
     store.create_group(SHARD, 1 << 32, Configuration(1, (1 << 32,)))
@@ -222,8 +222,8 @@ def test_what_is_stored_for_the_log_is_no_orphan(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(90)
-async def test_an_audit_is_of_one_moment(nodes: Nodes) -> None:
-    """What is written while it runs does not show in it."""
+async def test_an_audit_reads_a_snapshot(nodes: Nodes) -> None:
+    """An audit reads a snapshot, so writes made after it started do not affect its result."""
     audit = BodyAudit(nodes.store(1), SHARD)
     put_body(nodes, 1, *first_body(nodes, 1), None)
     async with nodes.client() as mail:
@@ -237,11 +237,11 @@ async def test_an_audit_is_of_one_moment(nodes: Nodes) -> None:
 
 @pytest.mark.timeout(90)
 async def test_suspects_are_bounded(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A store full of orphans fails the audit, and not the node's memory."""
+    """Too many orphans make the audit fail instead of exhausting the node's memory."""
     monkeypatch.setattr(body_audit, "SUSPECTS_MAX", 3)
     index, _ = first_body(nodes, 1)
     for ordinal in range(90, 94):
-        put_body(nodes, 1, index, ordinal, b"nobody knows of it")
+        put_body(nodes, 1, index, ordinal, b"unreferenced body")
     with pytest.raises(TooManySuspectsError):
         list(BodyAudit(nodes.store(1), SHARD).steps())
     status, told = await check(nodes, "blobs")
@@ -250,10 +250,10 @@ async def test_suspects_are_bounded(nodes: Nodes, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.timeout(90)
-async def test_one_audit_a_node_and_throttled(
+async def test_a_node_runs_one_throttled_audit_at_a_time(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It reads no faster than it may and tells how far it is; a second one is refused meanwhile."""
+    """An audit is rate-limited and reports progress, and a concurrent second audit is rejected."""
     monkeypatch.setattr(body_audit, "STEP_ROWS", 1)
     monkeypatch.setattr(body_audit, "ROWS_PER_S", 10)
     monkeypatch.setattr(body_audit, "SEND_S", 0.0)

@@ -27,7 +27,7 @@ from mailraft.wire.server.observed import pseudonym
 
 @pytest.fixture(autouse=True)
 def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No cluster runs here, and no setting comes from outside."""
+    """Run each test in an empty directory, without any MAILRAFT_* environment variables."""
     monkeypatch.chdir(tmp_path)
     for name in [name for name in os.environ if name.startswith("MAILRAFT_")]:
         monkeypatch.delenv(name)
@@ -35,7 +35,7 @@ def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.fixture(autouse=True)
 def _as_before() -> Iterator[None]:
-    """Ctrl-C still ends the tests in order after a command in this process."""
+    """Restore the SIGINT handler, which a command that runs in this process may replace."""
     handler = signal.getsignal(signal.SIGINT)
     yield
     signal.signal(signal.SIGINT, handler)
@@ -94,7 +94,7 @@ COMMANDS = [
 
 @pytest.mark.parametrize("command", [(), ("cluster",), ("mail",), ("certs",), *COMMANDS])
 def test_help(command: tuple[str, ...]) -> None:
-    """Every command explains itself."""
+    """Every command prints its help, without hidden options."""
     told = _run(*command, "--help")
     assert told.exit_code == ExitCode.OK
     assert "Usage:" in told.output
@@ -102,7 +102,7 @@ def test_help(command: tuple[str, ...]) -> None:
 
 
 def test_version() -> None:
-    """As text for people and as JSON for programs."""
+    """The version is available as text and as JSON, and through --version."""
     assert _run("version").output.startswith("mailraft ")
     assert json.loads(_run("version", "-o", "json").output)["version"]
     assert _run("version", "--json").output == _run("version", "-o", "json").output
@@ -128,11 +128,15 @@ NEEDS_A_CLUSTER = [
 
 @pytest.mark.parametrize("command", NEEDS_A_CLUSTER)
 def test_no_cluster(command: tuple[str, ...]) -> None:
-    """One line says that none runs here and what to do, with the status for unavailable."""
+    """Without a running cluster, a command prints one error line with a hint and exits with status
+    3.
+    """
     told = _run(*command)
     assert told.exit_code == ExitCode.UNAVAILABLE
     assert told.stdout == ""
-    assert told.stderr.startswith("error: no cluster runs in .mailraft (NOT_READY): start one with")
+    assert told.stderr.startswith(
+        "error: no cluster is running in .mailraft (NOT_READY): start one with"
+    )
     assert told.stderr.count("\n") == 1
 
 
@@ -145,8 +149,8 @@ def test_an_error_as_json() -> None:
 
 
 @pytest.mark.parametrize("command", NEEDS_A_CLUSTER[1:2])
-def test_nobody_answers(command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
-    """A cluster that is down is told within the deadline, with the status for unavailable."""
+def test_an_unreachable_server(command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    """An unreachable server produces one error line and exit status 3."""
     monkeypatch.setattr("mailraft.cluster.cli.connect.DEADLINE_S", 1.0)
     (port,) = ports.choose(1)
     told = _run(*command, "--server", f"127.0.0.1:{port}", "--insecure")
@@ -156,10 +160,10 @@ def test_nobody_answers(command: tuple[str, ...], monkeypatch: pytest.MonkeyPatc
 
 
 def test_no_certificates() -> None:
-    """The file that is missing is named, and how to make it."""
+    """The error for missing certificates names the file and the command that creates it."""
     told = _run("mail", "list", "alice", "--server", "127.0.0.1:1")
     assert told.exit_code == ExitCode.USAGE
-    assert "ca.pem is not there (BAD_CERTIFICATE)" in told.stderr
+    assert "ca.pem does not exist (BAD_CERTIFICATE)" in told.stderr
     assert "mailraft certs init" in told.stderr
 
 
@@ -167,11 +171,11 @@ def test_no_certificates() -> None:
     ("options", "told"),
     [
         (("--server", "nowhere"), "bad --server 'nowhere'"),
-        (("--server", "10.0.0.1:7400", "--insecure"), "loopback only"),
+        (("--server", "10.0.0.1:7400", "--insecure"), "only for loopback addresses"),
     ],
 )
 def test_a_bad_server(options: tuple[str, ...], told: str) -> None:
-    """A wrong address is a usage error, found before anything is sent."""
+    """An invalid --server address is a usage error that is detected before connecting."""
     result = _run("mail", "list", "alice", *options)
     assert result.exit_code == ExitCode.USAGE
     assert told in result.stderr
@@ -182,7 +186,7 @@ def test_a_bad_server(options: tuple[str, ...], told: str) -> None:
     [("mail", "list"), ("mail", "list", "a", "--limit", "0"), ("nothing",), ("up", "--x")],
 )
 def test_usage(command: tuple[str, ...]) -> None:
-    """Wrong arguments have the status for usage."""
+    """Invalid arguments exit with the status for usage errors."""
     assert _run(*command).exit_code == ExitCode.USAGE
 
 
@@ -191,11 +195,11 @@ def test_usage(command: tuple[str, ...]) -> None:
     [
         (("--to", "alice"), b"", "the message is empty"),
         (("nothing.eml", "--to", "alice"), b"", "cannot read nothing.eml: No such file"),
-        ((), b"Subject: x\n\n", "nobody to deliver to"),
+        ((), b"Subject: x\n\n", "no recipient was specified"),
     ],
 )
 def test_nothing_to_deliver(arguments: tuple[str, ...], stdin: bytes, told: str) -> None:
-    """What cannot be delivered is told before a cluster is looked for."""
+    """Invalid input to `mail deliver` is reported before the command looks for a cluster."""
     result = _run("mail", "deliver", *arguments, stdin=stdin)
     assert result.exit_code == ExitCode.USAGE
     assert told in result.stderr
@@ -203,15 +207,15 @@ def test_nothing_to_deliver(arguments: tuple[str, ...], stdin: bytes, told: str)
 
 @pytest.mark.parametrize("kind", ["node", "router"])
 def test_a_process_without_settings(kind: str) -> None:
-    """The first setting that is missing is named."""
+    """Starting a process without settings reports the first missing setting."""
     told = _run(kind)
     assert told.exit_code == ExitCode.USAGE
     assert told.stderr.startswith("error: bad setting ")
 
 
 def test_a_node_without_its_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It does not start, and says which file is missing."""
-    monkeypatch.setattr(logs, "configure", lambda *_, **__: None)  # this process keeps its own
+    """A node without its certificate does not start, and the error names the missing file."""
+    monkeypatch.setattr(logs, "configure", lambda *_, **__: None)  # Keep this process's logging.
     node = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:1", weight_milli=1000)
     mapfile.save(tmp_path / "map.json", mapfile.make([node], 1))
     (tmp_path / "node.toml").write_text(
@@ -220,12 +224,12 @@ def test_a_node_without_its_certificate(tmp_path: Path, monkeypatch: pytest.Monk
     )
     told = _run("node", "--config", "node.toml")
     assert told.exit_code == ExitCode.USAGE
-    assert "certs/ca.pem is not there" in told.stderr
+    assert "certs/ca.pem does not exist" in told.stderr
 
 
-def test_certificates_are_made_and_listed(tmp_path: Path) -> None:
-    """The command init makes them once; list shows each with the days that are left."""
-    assert "made in" in _run("certs", "init", "--nodes", "1").output
+def test_certificates_are_created_and_listed(tmp_path: Path) -> None:
+    """`certs init` creates the certificates once, and `certs list` shows their remaining days."""
+    assert "created in" in _run("certs", "init", "--nodes", "1").output
     assert "already" in _run("certs", "init", "--nodes", "1").output
     assert (tmp_path / ".mailraft/certs/node-1.key").exists()
     listed = json.loads(_run("certs", "list", "-o", "json").output)
@@ -237,12 +241,14 @@ def test_certificates_are_made_and_listed(tmp_path: Path) -> None:
 
 
 def test_certificates_are_issued_and_rotated(tmp_path: Path) -> None:
-    """By name, and all of them; a dry run makes nothing; each step says what is next."""
+    """Certificates can be issued and rotated, dry runs change nothing, and steps name their
+    successor.
+    """
     folder = tmp_path / ".mailraft/certs"
     _run("certs", "init", "--nodes", "1")
-    assert "would be made" in _run("certs", "issue", "imap", "--dry-run").output
+    assert "would be created" in _run("certs", "issue", "imap", "--dry-run").output
     assert not (folder / "imap.pem").exists()
-    assert "made in" in _run("certs", "issue", "imap", "--role", "service").output
+    assert "created in" in _run("certs", "issue", "imap", "--role", "service").output
     _run("certs", "issue", "imap", "--accounts", "team-*", "--accounts", "ada")
     listed = {each["name"]: each for each in json.loads(_run("certs", "list", "-o", "json").output)}
     assert listed["imap"]["accounts"] == ["team-*", "ada"]
@@ -265,12 +271,12 @@ def test_certificates_are_issued_and_rotated(tmp_path: Path) -> None:
     assert "--authority sign" in refused.stderr
 
 
-def test_what_stands_for_an_account_in_logs(tmp_path: Path) -> None:
-    """By the key that processes have; without one, or with a short one, it says so."""
+def test_log_name_prints_the_hash_of_an_account(tmp_path: Path) -> None:
+    """`account log-name` hashes with the given key, and rejects a missing or short key file."""
     key = tmp_path / "log.key"
     assert "No such file" in _run("account", "log-name", "alice", "--key", str(key)).stderr
     key.write_text("short\n")
-    assert "less than 16 bytes" in _run("account", "log-name", "alice", "--key", str(key)).stderr
+    assert "shorter than 16 bytes" in _run("account", "log-name", "alice", "--key", str(key)).stderr
     key.write_text("sixteen bytes or more\n")
     told = _run("account", "log-name", "alice", "--key", str(key)).output.strip()
     assert told == pseudonym("alice", b"sixteen bytes or more")
@@ -278,8 +284,8 @@ def test_what_stands_for_an_account_in_logs(tmp_path: Path) -> None:
 
 
 def test_the_audit_log_is_shown(tmp_path: Path) -> None:
-    """Of all processes by time; half a line at the end is left out."""
-    assert "name them" in _run("audit", "tail").stderr
+    """`audit tail` merges the logs of all processes by time and skips a truncated last line."""
+    assert "specify the files" in _run("audit", "tail").stderr
     lines = [
         {"time": f"2026-01-01T00:00:0{second}+00:00", "outcome": outcome, "caller": "operator/a"}
         for second, outcome in enumerate(("allowed", "refused", "allowed"))
@@ -302,7 +308,7 @@ def test_the_audit_log_is_shown(tmp_path: Path) -> None:
 
 
 def test_the_local_cluster_is_found(tmp_path: Path) -> None:
-    """Without options a command talks to the router that run.json names."""
+    """Without options, a command connects to the router that run.json names."""
     router = RunningProcess("router", 0, "127.0.0.1:7400", 1)
     runfile.write(tmp_path, RunFile("c", 1, "", router, ()))
     (tmp_path / ".mailraft").mkdir()
@@ -314,19 +320,19 @@ def test_the_local_cluster_is_found(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"cluster_id": 1}'])
 def test_a_damaged_run_file(tmp_path: Path, text: str) -> None:
-    """Is as good as none."""
+    """A damaged run.json is treated as if it did not exist."""
     (tmp_path / runfile.RUN_FILE).write_text(text)
     assert runfile.read(tmp_path) is None
 
 
-def test_mail_does_not_steer_the_terminal() -> None:
-    """Control characters of strangers are shown as replacements."""
+def test_mail_cannot_control_the_terminal() -> None:
+    """Control characters in untrusted text are printed as replacement characters."""
     assert output.printable("a\x1b[2Jb\r\n\u202e") == "a�[2Jb���"
 
 
-def test_no_answer_steers_the_terminal(capfd: pytest.CaptureFixture[str]) -> None:
-    """Names of files and words of others: in tables, lines, errors, and as JSON, which says the
-    same as before.
+def test_no_output_can_control_the_terminal(capfd: pytest.CaptureFixture[str]) -> None:
+    """Tables, lines, errors and JSON never print control characters, and JSON keeps the exact
+    value.
     """
     evil = "a\x1b]0;owned\x07\x9b2J\u202eb\r"
     for form in output.Output:
@@ -340,8 +346,8 @@ def test_no_answer_steers_the_terminal(capfd: pytest.CaptureFixture[str]) -> Non
     assert json.loads(err.splitlines()[1])["error"]["hint"] == f"look at {evil}"
 
 
-def test_files_with_bad_names_are_told_harmlessly(tmp_path: Path) -> None:
-    """Of a folder that somebody else made: by the command itself."""
+def test_file_names_in_errors_are_sanitized(tmp_path: Path) -> None:
+    """A command does not print the control characters in the name of a file that it cannot read."""
     evil = tmp_path / "\x1b[2J.tar.zst"
     evil.write_bytes(b"no archive")
     told = _run("mail", "import", "alice", str(evil / "x"))
@@ -350,31 +356,36 @@ def test_files_with_bad_names_are_told_harmlessly(tmp_path: Path) -> None:
 
 
 def test_a_table_is_aligned(capsys: pytest.CaptureFixture[str]) -> None:
-    """Numbers stand to the right, text to the left, and no line ends in blanks."""
+    """Tables align numbers right and text left, and lines have no trailing spaces."""
     output.emit_table(("NAME", "N"), [("a", 5), ("bcdef", 123)])
     assert capsys.readouterr().out == "NAME     N\na        5\nbcdef  123\n"
 
 
 def test_errors_that_are_bugs_are_not_hidden() -> None:
-    """Only expected failures become one line."""
+    """Only expected failures are turned into an error line; other exceptions propagate."""
     with pytest.raises(ZeroDivisionError), output.guarded(output.Output.TABLE):
         raise ZeroDivisionError
 
 
-def test_one_certificate_of_a_folder_is_chosen_by_its_path(tmp_path: Path) -> None:
-    """Without a path to one, it is that by the name of the role."""
+def test_a_certificate_is_selected_by_its_path(tmp_path: Path) -> None:
+    """--certs can name one certificate; a directory selects the certificate named after the
+    role.
+    """
     authority.ensure(tmp_path, authority.names_of([]))
     authority.issue(tmp_path, "anna", Role.OPERATOR)
     assert find("127.0.0.1:1", tmp_path, False, "admin").name == "admin"
     chosen = find("127.0.0.1:1", tmp_path / "anna.pem", False, "admin")
     assert (chosen.certs, chosen.name) == (tmp_path, "anna")
-    with pytest.raises(CertificateError, match=r"bob\.pem is not there"):
+    with pytest.raises(CertificateError, match=r"bob\.pem does not exist"):
         find("127.0.0.1:1", tmp_path / "bob.pem", False, "admin")
 
 
 @pytest.fixture
 def forbidden(tmp_path: Path) -> Iterator[Path]:
-    """A folder that this user may not look into, nor write to; root is somebody else meanwhile."""
+    """Yield a directory that this user cannot access.
+
+    If the tests run as root, switch to another user.
+    """
     folder = tmp_path / "forbidden"
     folder.mkdir(mode=0)
     if os.geteuid():
@@ -397,7 +408,7 @@ def forbidden(tmp_path: Path) -> Iterator[Path]:
     ],
 )
 def test_without_permission(forbidden: Path, command: tuple[str, ...]) -> None:
-    """The path is named in one line, as a usage error."""
+    """A permission error is a one-line usage error that names the path."""
     told = _run(*command, str(forbidden / "new"))
     assert told.exit_code == ExitCode.USAGE, told.output
     assert str(forbidden) in told.stderr
@@ -405,8 +416,10 @@ def test_without_permission(forbidden: Path, command: tuple[str, ...]) -> None:
     assert told.stderr.count("\n") == 1
 
 
-def test_a_cluster_of_somebody_else(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is not said that none runs."""
+def test_a_cluster_of_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An unreadable run.json is reported as a permission error, not as a cluster that is not
+    running.
+    """
 
     def refuse(*_: object) -> str:
         raise PermissionError(13, "Permission denied", ".mailraft/run.json")
@@ -416,13 +429,13 @@ def test_a_cluster_of_somebody_else(monkeypatch: pytest.MonkeyPatch) -> None:
     assert told.stderr == "error: cannot use .mailraft/run.json: Permission denied (BAD_FILE)\n"
 
 
-def test_a_port_that_was_asked_for_is_not_replaced(tmp_path: Path) -> None:
-    """`up` says that it is taken, and starts nothing."""
+def test_a_requested_port_is_not_replaced(tmp_path: Path) -> None:
+    """If the port given with --port is in use, `up` reports that and starts nothing."""
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         told = _run("up", "--dir", str(tmp_path / "new"), "--port", str(port))
     assert told.exit_code == ExitCode.USAGE
-    assert told.stderr.startswith(f"error: port {port} is taken (BAD_SETTING)")
+    assert told.stderr.startswith(f"error: port {port} is in use (BAD_SETTING)")
     assert not (tmp_path / "new/n1").exists()
 
 
@@ -436,7 +449,7 @@ def test_a_missing_extra(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """After a plain `pip install .` the command says what else to install."""
+    """After a plain `pip install .`, a command names the extras that it needs."""
     monkeypatch.setitem(sys.modules, "typer", None)
     monkeypatch.setattr(sys, "argv", ["mailraft", command])
     with pytest.raises(SystemExit) as ended:
@@ -455,7 +468,7 @@ cli.main()
 
 
 def test_ctrl_c_when_a_command_has_ended() -> None:
-    """No traceback of what Python was doing at its end."""
+    """Ctrl-C during interpreter shutdown does not print a traceback."""
     told = subprocess.run(
         [sys.executable, "-c", AT_THE_END], capture_output=True, text=True, check=False
     )
@@ -468,10 +481,10 @@ def test_ctrl_c_when_a_command_has_ended() -> None:
     ("typed", "imported"),
     [("mailraft\nmail\nli", ["mail"]), ("mailraft\nmail", cli.COMMANDS), ("", cli.COMMANDS)],
 )
-def test_a_key_press_imports_no_more_than_a_command(
+def test_shell_completion_imports_only_the_typed_command(
     typed: str, imported: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While the shell completes what is typed; the first word may be the start of another."""
+    """Shell completion imports only one subcommand, unless its name is still being typed."""
     found: list[object] = []
     monkeypatch.setattr(cli, "_made", lambda names: lambda: found.append(names))
     monkeypatch.setattr(sys, "argv", ["mailraft"])
@@ -481,7 +494,7 @@ def test_a_key_press_imports_no_more_than_a_command(
 
 
 def test_ctrl_c_while_a_command_is_imported(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It ends with the status for that."""
+    """Ctrl-C while a subcommand is being imported exits with status 130."""
 
     def interrupt(_: object) -> None:
         raise KeyboardInterrupt
@@ -493,7 +506,7 @@ def test_ctrl_c_while_a_command_is_imported(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_ctrl_c_in_a_command_that_needs_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Likewise."""
+    """Ctrl-C during a command that needs no cluster exits with status 130."""
 
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt

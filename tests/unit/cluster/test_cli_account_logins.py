@@ -1,4 +1,4 @@
-"""What `account import`, `rename`, `delete` and `create` do to passwords and aliases."""
+"""Tests of how `account import`, `rename`, `delete` and `create` affect passwords and aliases."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from mailraft.wire import passwords
 from served_node import served
 
 DIGEST = "sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"
-HASH = "{SSHA}" + DIGEST  # of "geheim"
+HASH = "{SSHA}" + DIGEST  # The hash of "geheim".
 
 
 class Admin:
@@ -64,7 +64,7 @@ class Admin:
 
 @pytest.fixture
 def admin(tmp_path: Path) -> Iterator[Admin]:
-    """The administrator of an empty node."""
+    """Yield an Admin for an empty node."""
     (tmp_path / "node").mkdir()
     with served(tmp_path / "node") as address:
         made = Admin(address, tmp_path)
@@ -90,14 +90,14 @@ def test_import_never_unlocks_a_user(admin: Admin) -> None:
 
 
 def test_import_reports_a_lock_that_it_cannot_apply(admin: Admin) -> None:
-    """The account already has a password here, which the import does not delete."""
+    """A locked user whose account already has a password is rejected, and the password is kept."""
     admin.import_(f"ann:{HASH}", "--create")
     result = admin.import_("ann:{PLAIN}new::::::nologin=y", status=ExitCode.FAILED)
     assert "has a password here" in result.stderr
     assert not admin.can_log_in("ann", "new")
 
 
-def test_import_reads_the_usual_files(admin: Admin) -> None:
+def test_import_reads_both_file_formats(admin: Admin) -> None:
     """Both formats work with CRLF, Latin-1 outside the password, and quota rules."""
     admin.client.create_account("Exact", max_messages=7)
     admin.import_(
@@ -114,8 +114,10 @@ def test_import_reads_the_usual_files(admin: Admin) -> None:
     assert (quota.max_bytes, quota.max_messages) == (10 << 10, 7)
 
 
-def test_import_refuses_bad_lines_without_printing_hashes(admin: Admin) -> None:
-    """The other lines are still imported."""
+def test_import_rejects_bad_lines_without_printing_hashes(admin: Admin) -> None:
+    """Invalid lines are rejected without printing their hashes, and the valid lines are
+    imported.
+    """
     admin.client.set_alias("alias", ["good"])
     bad = [HASH, DIGEST, f"a {HASH}", f"b {HASH}::", f" c:{HASH}", f"{HASH}:d", f"e:{DIGEST}"]
     bad += [f"alias:{HASH}", f"f:{HASH}x", "g:{PLAIN}\xe4", f"{'h' * 300}:{HASH}", "i:$6$cut$off"]
@@ -140,8 +142,8 @@ def test_import_refuses_bad_lines_without_printing_hashes(admin: Admin) -> None:
         ("userdb_quota_rule=*:storage=99999999999T", "too large"),
     ],
 )
-def test_extra_fields_are_honored_or_refused(extra: str, expected: object) -> None:
-    """No rule is dropped silently."""
+def test_extra_fields_are_honored_or_rejected(extra: str, expected: object) -> None:
+    """Each quota or login rule in a passwd-file is either applied or rejected, never ignored."""
     [entry] = passwd_file.parse(f"ann:{HASH}::::::{extra}".encode())
     if isinstance(expected, str):
         assert expected in entry.error
@@ -150,7 +152,9 @@ def test_extra_fields_are_honored_or_refused(extra: str, expected: object) -> No
 
 
 def test_rename_carries_passwords_and_aliases(admin: Admin) -> None:
-    """Targets follow in every spelling. Those that name somebody else stay."""
+    """A rename copies passwords and rewrites alias targets in every spelling, but not other
+    people's.
+    """
     client = admin.client
     client.create_account("ann", attributes={"key": "value"})
     client.create_account("ann@example.net")
@@ -175,14 +179,14 @@ def test_rename_carries_passwords_and_aliases(admin: Admin) -> None:
 
 
 def test_rename_rewrites_forwarding_to_the_account_itself(admin: Admin) -> None:
-    """Otherwise a later account of the old name would receive a copy of all mail."""
+    """A rename rewrites self-forwarding, so that a later account of the old name gets no copies."""
     admin.client.create_account("alice", attributes={FORWARD_ATTRIBUTE: "alice+archive"})
     admin.run("rename", "alice", "carol", "--yes")
     assert admin.client.get_account("carol").attributes[FORWARD_ATTRIBUTE] == "carol+archive"
 
 
 def test_rename_keeps_the_copy_of_a_forwarded_address(admin: Admin) -> None:
-    """An alias that contains its own address names the account behind that address."""
+    """If an alias contains its own address, a rename points that target at the renamed account."""
     admin.client.create_account("ann")
     admin.client.set_alias("ann@example.org", ["ann@example.org", "x@external.test"])
     admin.run("rename", "ann", "amy", "--yes")
@@ -190,7 +194,9 @@ def test_rename_keeps_the_copy_of_a_forwarded_address(admin: Admin) -> None:
 
 
 def test_delete_removes_the_account_from_aliases(admin: Admin) -> None:
-    """Nothing is left that could deliver to a later account of the name."""
+    """Deleting an account removes every alias target that could deliver to a later account of that
+    name.
+    """
     for account in ("ann", "bob"):
         admin.client.create_account(account)
     admin.client.set_alias("only@example.org", ["Ann+tag@example.org"])
@@ -207,7 +213,9 @@ def test_delete_removes_the_account_from_aliases(admin: Admin) -> None:
 
 
 def test_a_new_account_warns_of_aliases_that_already_name_it(admin: Admin) -> None:
-    """They remain if an account is deleted through the API."""
+    """Creating an account warns of existing aliases to its name, which API deletions leave
+    behind.
+    """
     admin.client.set_alias("old@example.org", ["ann", "bob@example.org", "cat"])
     assert "old@example.org" in admin.run("create", "ann").stderr
     assert "old@example.org" in admin.import_(f"bob:{HASH}", "--create").stderr
@@ -216,7 +224,9 @@ def test_a_new_account_warns_of_aliases_that_already_name_it(admin: Admin) -> No
 
 
 def test_create_does_not_need_every_shard(admin: Admin, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The listing of aliases serves only a warning."""
+    """`account create` succeeds even if aliases cannot be listed, because they only feed a
+    warning.
+    """
 
     def fail(*_: object, **__: object) -> None:
         raise errors.UnavailableError("a shard has no leader")
@@ -227,7 +237,7 @@ def test_create_does_not_need_every_shard(admin: Admin, monkeypatch: pytest.Monk
 
 
 def test_a_rename_does_not_reuse_a_uid_validity(admin: Admin) -> None:
-    """Mailboxes that are created quickly get values ahead of the clock, and UIDs change."""
+    """A renamed account's UIDVALIDITY values exceed the old ones, even those ahead of the clock."""
     admin.client.create_account("ben")
     inbox = admin.client.find_mailbox("ben", "INBOX")
     admin.client.update_mailbox("ben", inbox.id, uid_validity=inbox.uid_validity + 3_600)

@@ -1,4 +1,4 @@
-"""What mail administrators type, against a node: accounts, mailboxes, and messages by the dozen."""
+"""Tests of the account, mailbox and mail commands against a real node."""
 
 from __future__ import annotations
 
@@ -26,53 +26,53 @@ _numbers = count(1)
 
 
 class Shell:
-    """Types commands for one account, which has ten messages in its INBOX."""
+    """Runs CLI commands for one account, which starts with ten messages in its INBOX."""
 
     def __init__(self, address: str, account: str) -> None:
         self.account, self.client = account, Client(address, insecure=True)
         self._where = ("--server", address, "--insecure")
 
     def run(self, *words: str, status: ExitCode = ExitCode.OK) -> Result:
-        """A command with the status that it has to have."""
+        """Run a command and assert its exit status."""
         told = CliRunner().invoke(app, [*words, *self._where])
         assert told.exit_code == status, (words, told.output, told.exception)
         return told
 
     def line(self, *words: str) -> str:
-        """What it says in one line."""
+        """Run a command and return its output without the final newline."""
         return self.run(*words).stdout.rstrip("\n")
 
     def json(self, *words: str) -> Any:
-        """The same for programs."""
+        """Run a command with --json and return the parsed output."""
         return json.loads(self.run(*words, "--json").stdout)
 
     def refused(self, *words: str, status: ExitCode = ExitCode.USAGE) -> str:
-        """Why it did nothing."""
+        """Run a command that must fail, and return its error output."""
         return self.run(*words, status=status).stderr
 
     def found(self, *query: str) -> list[int]:
-        """Numbers of the messages that a search finds."""
+        """Search the account and return the sorted numbers of the matching messages."""
         told = self.json("mail", "search", self.account, *query)
         assert not told["more"]
         return sorted(int(each["subject"].split()[-1]) for each in told["messages"])
 
 
 def mail(number: int) -> bytes:
-    """The odd ones are from Bob, those above 5 are long."""
+    """Return a numbered message. Odd numbers are from Bob, and numbers above 5 have a long body."""
     sender = BOB if number % 2 else CAROL
     return f"From: {sender}\r\nSubject: mail {number}\r\n\r\n{'x' * 2000 * (number > 5)}".encode()
 
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Of a node for all tests."""
+    """Yield the address of a node that all tests in this module share."""
     with served(tmp_path_factory.mktemp("node")) as found:
         yield found
 
 
 @pytest.fixture
 def shell(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shell]:
-    """Of a new account, in an empty folder."""
+    """Yield a Shell for a new account, in an empty working directory."""
     monkeypatch.chdir(tmp_path)
     made = Shell(address, f"user{next(_numbers)}")
     with made.client as client:
@@ -84,8 +84,8 @@ def shell(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
 # ---- accounts
 
 
-def test_an_account_from_its_creation_to_its_end(shell: Shell) -> None:
-    """Sizes as people write them; what cannot be undone asks first."""
+def test_the_lifecycle_of_an_account(shell: Shell) -> None:
+    """An account can be created, updated and listed, and deleting it requires confirmation."""
     shell.run("account", "create", "team-1", "--max-bytes", "5G")
     assert shell.json("account", "show", "team-1")["max_bytes"] == 5 * 1024**3
     told = shell.line("account", "update", "team-1", "--max-messages", "7", "--dry-run")
@@ -95,7 +95,7 @@ def test_an_account_from_its_creation_to_its_end(shell: Shell) -> None:
     shell.run("account", "update", "team-1", "--undelete-window", "2w")
     assert shell.client.get_account("team-1").undelete_window_ms == 14 * 86_400_000
     assert "nothing to change" in shell.refused("account", "update", "team-1")
-    assert "is no size" in shell.refused("account", "update", "team-1", "--max-bytes", "much")
+    assert "is not a size" in shell.refused("account", "update", "team-1", "--max-bytes", "much")
     assert [each["account"] for each in shell.json("account", "list", "team-*")] == ["team-1"]
     assert shell.account in shell.run("account", "list").stdout
     assert "NOT_CONFIRMED" in shell.refused("account", "delete", "team-1")
@@ -105,7 +105,7 @@ def test_an_account_from_its_creation_to_its_end(shell: Shell) -> None:
 
 
 def test_rename(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All of an account has the new id, also what changed after it was copied."""
+    """A rename copies the entire account, including changes that are made during the copy."""
     me, new, client = shell.account, f"{shell.account}-new", shell.client
     shell.run("account", "update", me, "--max-messages", "500")
     shell.run("mailbox", "create", me, "Trash/Old")
@@ -155,11 +155,13 @@ def test_rename(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_mailboxes_by_their_paths(shell: Shell) -> None:
-    """What is missing above a path is made; what is below a mailbox goes with it."""
+    """Missing parent mailboxes are created, and children are renamed and deleted with their
+    parent.
+    """
     me = shell.account
     assert shell.line("mailbox", "create", me, "Archive/2026") == f"created {me} Archive/2026"
     shell.run("mailbox", "create", me, "Papierkorb", "--role", "trash")
-    assert "is none of" in shell.refused("mailbox", "create", me, "X", "--role", "bin")
+    assert "is not one of" in shell.refused("mailbox", "create", me, "X", "--role", "bin")
     shell.run("mailbox", "create", me, "X/Y", "--dry-run")
     told = shell.line("mailbox", "rename", me, "archive", "Old/Archive")
     assert told == f"renamed {me} Archive→Old/Archive"
@@ -182,7 +184,7 @@ def test_mailboxes_by_their_paths(shell: Shell) -> None:
 
 
 def test_paths_are_completed(shell: Shell, address: str) -> None:
-    """By the shell, with a key; of an account that is not there, nothing is."""
+    """Shell completion offers the account's mailbox paths, and nothing for an unknown account."""
     shell.run("mailbox", "create", shell.account, "Archive/2026")
     given: dict[str, Any] = {"server": address, "certs": None, "insecure": True}
     context: Any = SimpleNamespace(params=given | {"account": shell.account})
@@ -191,8 +193,10 @@ def test_paths_are_completed(shell: Shell, address: str) -> None:
     assert complete(context) == []
 
 
-def test_a_second_inbox_is_refused(shell: Shell) -> None:
-    """In any case, by either way; below another mailbox the name is free."""
+def test_a_second_inbox_is_rejected(shell: Shell) -> None:
+    """Neither create nor rename can make a second top-level INBOX, but a child may have that
+    name.
+    """
     me = shell.account
     refused = ("mailbox", "create", me, "Inbox")
     assert "MAILBOX_EXISTS" in shell.refused(*refused, status=ExitCode.FAILED)
@@ -201,8 +205,8 @@ def test_a_second_inbox_is_refused(shell: Shell) -> None:
     assert "MAILBOX_EXISTS" in shell.refused(*refused, status=ExitCode.FAILED)
 
 
-def test_a_mailbox_that_is_not_there(shell: Shell) -> None:
-    """The nearest is named, and where all of them are listed."""
+def test_an_unknown_mailbox(shell: Shell) -> None:
+    """The error for an unknown mailbox suggests the closest name and the command that lists all."""
     shell.run("mailbox", "create", shell.account, "Archive")
     for words in (("mail", "list"), ("mailbox", "delete")):
         told = shell.refused(*words, shell.account, "Archiv", status=ExitCode.NOT_FOUND)
@@ -214,7 +218,7 @@ def test_a_mailbox_that_is_not_there(shell: Shell) -> None:
 
 
 def test_json_is_as_documented(shell: Shell) -> None:
-    """docs/json.md has each field, in its order."""
+    """The JSON output has exactly the fields that docs/json.md documents, in the same order."""
     page = (Path(__file__).parents[3] / "docs/json.md").read_text("utf-8")
     shell.run("mailbox", "create", shell.account, "Work")
     for words in (("account", "list"), ("mailbox", "list"), ("mail", "list"), ("mail", "search")):
@@ -229,7 +233,9 @@ def test_json_is_as_documented(shell: Shell) -> None:
 
 
 def test_search(shell: Shell) -> None:
-    """By conditions, ids and UIDs; what is left out is told."""
+    """`mail search` accepts conditions, IDs and UIDs, and reports when --limit truncates the
+    result.
+    """
     me = shell.account
     assert shell.found("from", "bob", "smaller", "1k") == [1, 3, 5]
     assert shell.found("or subject 'mail 2' from carol", "larger", "1k") == [6, 8, 10]
@@ -246,7 +252,7 @@ def test_search(shell: Shell) -> None:
 
 
 def test_fetch_by_uid(shell: Shell) -> None:
-    """Of the INBOX, or of another mailbox."""
+    """`mail fetch` accepts a UID in the INBOX or in the mailbox given with --mailbox."""
     shell.run("mailbox", "create", shell.account, "Archive")
     shell.run("mail", "move", shell.account, "Archive", "9")
     assert "Subject: mail 2" in shell.run("mail", "fetch", shell.account, "2").stdout
@@ -256,7 +262,9 @@ def test_fetch_by_uid(shell: Shell) -> None:
 
 
 def test_move_and_copy(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In several steps, by what was there when it began; again it does nothing."""
+    """Move and copy work in batches on the initial matches, and repeating a move changes
+    nothing.
+    """
     monkeypatch.setattr(change, "MESSAGES_AT_ONCE", 2)
     me = shell.account
     shell.run("mailbox", "create", me, "Archive")
@@ -275,19 +283,19 @@ def test_move_and_copy(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_flags(shell: Shell) -> None:
-    r"""By any of their names; \Deleted is one of them for people."""
+    r"""`mail flag` accepts every spelling of a flag, and treats \Deleted like the others."""
     me = shell.account
     shell.run("mail", "flag", me, "1:4", "--add", "\\Seen", "--add", "Work")
     assert shell.found("seen") == shell.found("keyword", "work") == [1, 2, 3, 4]
     shell.run("mail", "flag", me, "seen", "from", "bob", "--remove", "$seen", "--add", "deleted")
     assert (shell.found("seen"), shell.found("deleted")) == ([2, 4], [1, 3])
     assert "work,deleted" in shell.run("mail", "list", me).stdout
-    assert "no flag is named" in shell.refused("mail", "flag", me, "1")
+    assert "no flag was specified" in shell.refused("mail", "flag", me, "1")
     assert "both" in shell.refused("mail", "flag", me, "1", "--add", "seen", "--remove", "\\Seen")
 
 
 def test_expunge(shell: Shell) -> None:
-    """Out of the mailbox that is named, else out of all; not without a question."""
+    """`mail expunge` needs confirmation, and affects the named mailbox or else all mailboxes."""
     me = shell.account
     shell.run("mailbox", "create", me, "Copies")
     shell.run("mail", "copy", me, "Copies", "1:4")
@@ -305,7 +313,7 @@ def test_expunge(shell: Shell) -> None:
 
 
 def test_deliver_to_a_mailbox(shell: Shell, tmp_path: Path) -> None:
-    """By its path."""
+    """`mail deliver --mailbox` delivers to the mailbox with that path."""
     me = shell.account
     (tmp_path / "mail.eml").write_bytes(b"Subject: mail 11\r\n\r\n")
     shell.run("mailbox", "create", me, "Work/New")
@@ -314,7 +322,7 @@ def test_deliver_to_a_mailbox(shell: Shell, tmp_path: Path) -> None:
 
 
 def test_watch(shell: Shell) -> None:
-    """A line for each change, from now on, as text or as a document."""
+    """`mail watch` prints one line per change, as text or as JSON."""
     me, told = shell.account, []
     done = threading.Event()
 
@@ -335,6 +343,6 @@ def test_watch(shell: Shell) -> None:
     assert text.startswith(f"{me}  updated  M1  INBOX  ")
 
 
-def test_watch_an_account_that_is_not_there(shell: Shell) -> None:
-    """It ends at once."""
+def test_watch_an_unknown_account(shell: Shell) -> None:
+    """Watching an unknown account fails immediately with exit status 4."""
     assert "nobody" in shell.refused("mail", "watch", "nobody", status=ExitCode.NOT_FOUND)

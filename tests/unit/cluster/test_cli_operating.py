@@ -1,4 +1,4 @@
-"""Commands that operate a cluster, with a cluster that says what the test wants."""
+"""Tests of the operator commands against a fake cluster."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ REBALANCE = job_pb2.JobSpec(rebalance=job_pb2.RebalanceSpec())
 def job(
     spec: job_pb2.JobSpec, number: int = 1, state: job_pb2.JobState.ValueType = RUNNING
 ) -> job_pb2.Job:
-    """Two seconds of it, once it is finished."""
+    """Return a job at step 1 of 3. If it is finished, it took two seconds."""
     told = job_pb2.Job(
-        id=f"j{number}", spec=spec, state=state, created_time_ms=1_000, activity="moves replicas"
+        id=f"j{number}", spec=spec, state=state, created_time_ms=1_000, activity="moving replicas"
     )
     told.progress.steps_done, told.progress.steps_total = 1, 3
     if state != RUNNING:
@@ -44,7 +44,7 @@ def job(
 
 
 class FakeCluster:
-    """Stands in for Operator; remembers what it was told to change."""
+    """A fake admin client that records the changes requested of it."""
 
     def __init__(self) -> None:
         self.changed: list[tuple[str, Any]] = []
@@ -137,9 +137,9 @@ class FakeCluster:
 
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
-    """What every command talks to."""
+    """Return the fake cluster that every command connects to."""
     made = FakeCluster()
-    monkeypatch.setattr("mailraft.cluster.cli.reach.check", lambda *_: None)  # nobody listens
+    monkeypatch.setattr("mailraft.cluster.cli.reach.check", lambda *_: None)  # No server listens.
     for module in ("operator", "status"):
         monkeypatch.setattr(f"mailraft.cluster.ops.{module}.Operator", made)
     return made
@@ -151,37 +151,37 @@ def run(*words: str) -> Result:
 
 
 def lines(*words: str) -> list[str]:
-    """Of one that does well."""
+    """Run a command that must succeed, and return the lines of its output."""
     told = run(*words)
     assert told.exit_code == ExitCode.OK, told.output
     return told.stdout.splitlines()
 
 
 def test_a_drain_is_waited_for(fake: FakeCluster) -> None:
-    """One line answers; how it goes is on standard error."""
+    """`node drain` waits for its job, printing progress on standard error and one result line."""
     told = run("node", "drain", "n3")
     assert told.stdout == "n3 leaders 0→0 in 2.0 s\n"
-    assert told.stderr.splitlines()[0] == "drain n3: 1/3 moves replicas"
+    assert told.stderr.splitlines()[0] == "drain n3: 1/3 moving replicas"
     assert fake.changed == [("drain", 3)]
 
 
-def test_a_drain_that_goes_on_already_is_joined(fake: FakeCluster) -> None:
-    """The same command again waits for the job that there is."""
+def test_a_running_drain_is_joined(fake: FakeCluster) -> None:
+    """Repeating `node drain` attaches to the drain job that is already running."""
     fake.conflict, fake.all_jobs = True, [job(REBALANCE, 8), job(DRAIN, 7)]
-    assert lines("node", "drain", "n3", "--no-wait") == ["n3 drains: job j7"]
+    assert lines("node", "drain", "n3", "--no-wait") == ["n3 is draining: job j7"]
     fake.all_jobs = []
     told = run("node", "drain", "n3")
     assert (told.exit_code, told.stdout) == (ExitCode.FAILED, "")
-    assert "(JOB_CONFLICT): see what goes on: mailraft job list --open" in told.stderr
+    assert "(JOB_CONFLICT): list the running jobs: mailraft job list --open" in told.stderr
 
 
-def test_a_job_that_ends_otherwise(fake: FakeCluster) -> None:
-    """Is an error, with where to look."""
+def test_a_job_that_does_not_succeed(fake: FakeCluster) -> None:
+    """A cancelled job makes the command fail with a hint to `job show`."""
     fake.ends = job_pb2.JOB_STATE_CANCELLED
     told = run("node", "drain", "n3")
     assert (told.exit_code, told.stdout) == (ExitCode.FAILED, "")
     last = told.stderr.splitlines()[-1]
-    assert last.startswith("error: job j1 (drain n3) was cancelled")
+    assert last.startswith("error: job j1 (drain n3) ended as cancelled")
     assert last.endswith("(JOB_CANCELLED): see: mailraft job show j1")
 
 
@@ -201,7 +201,9 @@ DRY = [
 def test_a_dry_run_changes_nothing(
     fake: FakeCluster, words: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither in the cluster nor here; without it the same command does."""
+    """With --dry-run, a command changes neither the cluster nor local files; without it, it
+    does.
+    """
     monkeypatch.chdir(tmp_path)
     fake.all_jobs = [job(REBALANCE)]
     told = lines(*words, "--dry-run")
@@ -212,8 +214,8 @@ def test_a_dry_run_changes_nothing(
     assert fake.changed
 
 
-def test_a_node_is_added_with_all_that_it_needs(fake: FakeCluster, tmp_path: Path) -> None:
-    """Settings and a map that `mailraft node --config` takes, and the next steps."""
+def test_node_add_writes_a_usable_configuration(fake: FakeCluster, tmp_path: Path) -> None:
+    """`node add` writes settings and a map that pass `config check`, and prints the next steps."""
     folder = tmp_path / "n4"
     told = lines("node", "add", "n4", "127.0.0.1:7404", "--write-config", str(folder))
     assert told[0] == "n4 is node 4 at 127.0.0.1:7404"
@@ -223,26 +225,26 @@ def test_a_node_is_added_with_all_that_it_needs(fake: FakeCluster, tmp_path: Pat
     assert (values["node"], values["listen_address"]) == (4, "127.0.0.1:7404")
     assert mapfile.load(folder / "map.json") == fake.seen.map
     checked = CliRunner().invoke(app, ["config", "check", str(folder / "node.toml")])
-    assert checked.stdout.startswith("OK node n=4 listens 127.0.0.1:7404"), checked.stderr
+    assert checked.stdout.startswith("OK node n=4 listen 127.0.0.1:7404"), checked.stderr
     again = run("node", "add", "n4", "127.0.0.1:7404", "--write-config", str(folder))
     assert again.exit_code == ExitCode.USAGE
-    assert "is there already" in again.stderr
+    assert "already exists" in again.stderr
 
 
 @pytest.mark.parametrize("options", [(), ("--yes",), ("--force",)])
-def test_a_node_is_not_given_up_by_mistake(fake: FakeCluster, options: tuple[str, ...]) -> None:
-    """It takes --force, and then --yes where nobody can be asked."""
+def test_a_node_is_not_removed_by_mistake(fake: FakeCluster, options: tuple[str, ...]) -> None:
+    """`node remove` requires --force, and also --yes if there is no terminal."""
     told = run("node", "remove", "n3", *options)
     assert (told.exit_code, told.stdout) == (ExitCode.USAGE, "")
     assert "(NOT_CONFIRMED)" in told.stderr
     assert fake.changed == []
     assert lines("node", "remove", "n3", "--force", "--yes") == [
-        "n3 replicas 2→0 in 2.0 s; it has left"
+        "n3 replicas 2→0 in 2.0 s; the node was removed"
     ]
 
 
 def test_a_plan(fake: FakeCluster) -> None:
-    """Moves, the bytes of mail in what is moved, and what it does for the skew."""
+    """`rebalance plan` shows the moves, their size and their effect on the skew."""
     told = run("rebalance", "plan", "-o", "json")
     planned = json.loads(told.stdout)
     assert planned["moves"] == [{"shard": 1, "from": 1, "to": 4}]
@@ -251,8 +253,10 @@ def test_a_plan(fake: FakeCluster) -> None:
     assert fake.changed == []
 
 
-def test_a_plan_tells_the_bytes_of_the_shards_that_move() -> None:
-    """Those that their status tells, not an average; what is only removed is not copied."""
+def test_a_plan_counts_the_bytes_of_the_shards_that_move() -> None:
+    """A plan sums the actual sizes of the copied shards, and ignores replicas that are only
+    removed.
+    """
     told = overview(seen())
     assert [each.size_bytes for each in told.shards] == [0, GIB // 2, GIB]
     moves = [job_pb2.MoveSpec(shard=2, from_node_id=1, to_node_id=4)]
@@ -261,7 +265,7 @@ def test_a_plan_tells_the_bytes_of_the_shards_that_move() -> None:
 
 
 def test_settings(fake: FakeCluster) -> None:
-    """Times have units both ways; JSON has milliseconds."""
+    """Durations in settings have units in input and text output, and are milliseconds in JSON."""
     assert lines("settings", "get", "replace_after") == ["10m"]
     told = run("settings", "get", "-o", "json")
     assert json.loads(told.stdout)["replace_after_ms"] == 600_000
@@ -278,25 +282,25 @@ def test_settings(fake: FakeCluster) -> None:
 @pytest.mark.parametrize(
     ("change", "told"),
     [
-        ("replace_after=30", "a time with its unit is needed"),
-        ("replace_after=", "a time with its unit is needed"),
-        ("concurrent_moves=-1", "a number is needed"),
-        ("concurrent_moves", "a number is needed"),
-        ("default_ack=most", "one of accepted, quorum, replicas, each_zone, all is needed"),
-        ("allow_accepted=1", "yes or no is needed"),
-        ("nothing=1", "there is no setting 'nothing'"),
+        ("replace_after=30", "expected a duration with a unit"),
+        ("replace_after=", "expected a duration with a unit"),
+        ("concurrent_moves=-1", "expected a number"),
+        ("concurrent_moves", "expected a number"),
+        ("default_ack=most", "expected one of accepted, quorum, replicas, each_zone, all"),
+        ("allow_accepted=1", "expected yes or no"),
+        ("nothing=1", "unknown setting 'nothing'"),
     ],
 )
 def test_a_bad_setting(fake: FakeCluster, change: str, told: str) -> None:
-    """Is found before anything is changed, together with a good one too."""
+    """One invalid setting makes `settings set` fail without applying the valid ones."""
     result = run("settings", "set", "concurrent_moves=1", change)
     assert result.exit_code == ExitCode.USAGE
     assert told in result.stderr
     assert fake.changed == []
 
 
-def test_what_is_wrong_decides_the_exit_status(fake: FakeCluster) -> None:
-    """The same for all that tell of health; only what is asked for counts."""
+def test_cluster_health_determines_the_exit_status(fake: FakeCluster) -> None:
+    """All health commands use the same exit statuses, each for the object that it reports on."""
     checks = [("cluster", "status"), ("check", "health"), ("alarm", "list"), ("shard", "show", "1")]
     for words in (*checks, ("node", "status", "n3")):
         assert run(*words).exit_code == ExitCode.OK
@@ -314,8 +318,8 @@ def test_what_is_wrong_decides_the_exit_status(fake: FakeCluster) -> None:
     "words",
     [("node", "status", "n9"), ("shard", "show", "9"), ("shard", "move", "1", "--from", "9")],
 )
-def test_what_is_not_there(fake: FakeCluster, words: tuple[str, ...]) -> None:
-    """Has its own exit status."""
+def test_an_unknown_node_or_shard(fake: FakeCluster, words: tuple[str, ...]) -> None:
+    """An unknown node or shard exits with status 4."""
     told = run(*words)
     assert (told.exit_code, told.stdout) == (ExitCode.NOT_FOUND, "")
     assert "(NOT_FOUND)" in told.stderr
@@ -323,8 +327,8 @@ def test_what_is_not_there(fake: FakeCluster, words: tuple[str, ...]) -> None:
 
 
 @pytest.mark.usefixtures("fake")
-def test_a_shard_is_named_as_tables_have_it() -> None:
-    """Or by its number alone."""
+def test_a_shard_argument_accepts_names_and_numbers() -> None:
+    """A shard can be given by its name in tables (s1, meta) or by its number."""
     for name in ("s1", "1"):
         assert lines("shard", "show", name)[0].startswith("s1 ok leader=n1 term=1 ")
     assert lines("shard", "show", "meta")[0].startswith("meta ok leader=n1 ")
@@ -333,7 +337,7 @@ def test_a_shard_is_named_as_tables_have_it() -> None:
 
 
 def test_tables_fit_a_terminal(fake: FakeCluster) -> None:
-    """Of 80 columns, also when something is wrong."""
+    """Tables fit into 80 columns, even when the cluster has alarms."""
     fake.seen = silent(seen(), 3)
     fake.all_jobs = [job(REBALANCE), job(DRAIN, 2)]
     for words in (
@@ -349,7 +353,7 @@ def test_tables_fit_a_terminal(fake: FakeCluster) -> None:
             assert len(line) <= 80, line
 
 
-def test_a_process_is_no_command_of_the_cluster() -> None:
-    """--config belongs to the node that runs here."""
+def test_node_config_cannot_be_combined_with_a_subcommand() -> None:
+    """`mailraft node --config` is a usage error if a subcommand follows."""
     told = run("node", "--config", "node.toml", "list")
     assert told.exit_code == ExitCode.USAGE

@@ -1,4 +1,4 @@
-"""Every verb of `mailraft`: an example, an output for programs, a dry run where it changes."""
+"""Tests that every command has an example, JSON output and, if it changes a cluster, a dry run."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import typer
 
 from mailraft.cluster.cli import app
 
-# These run until they are told to stop, and print what a log prints.
+# These commands run a process until it is stopped, and their output is a log.
 PROCESSES = {"gateway", "node", "router"}
-# Of these a dry run would tell nothing that is not known before: they only look,
+# These commands need no dry run, because they are read-only.
 LOOK = {
     *("locate", "top", "hot", "slow-log", "version", "node list", "node status", "account show"),
     *("account log-name", "mail export", "mail list", "mail fetch", "cluster status", "shard list"),
@@ -20,7 +20,8 @@ LOOK = {
     *("config check", "audit tail", "certs list", "upgrade status", "downgrade validate"),
     *("alias list", "account list", "mailbox list", "mail search", "mail watch"),
 }
-# or they are about mail or a new file or folder, and not about a cluster that runs.
+# These commands need no dry run, because they only add mail or files and do not reconfigure a
+# cluster.
 ADD = {
     *("up", "account create", "mail import", "mail deliver", "backup stream", "config map"),
     *("certs init", "account password", "alias set"),
@@ -28,7 +29,7 @@ ADD = {
 
 
 def verbs(group: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
-    """All commands with their names, also those that have others below them."""
+    """Yield the full name and object of every runnable command, including runnable groups."""
     for name, each in group.commands.items():
         below = hasattr(each, "commands")
         if not below or each.invoke_without_command:
@@ -44,8 +45,8 @@ def _options(command: Any) -> set[str]:
 VERBS = dict(verbs(typer.main.get_command(app)))
 
 
-def test_each_verb_has_an_example_of_itself() -> None:
-    """Which can be typed as it stands: it begins with the verb."""
+def test_each_command_has_an_example() -> None:
+    """The help of every command contains an example that invokes that command."""
     assert len(VERBS) > 50
     without = [
         name for name, each in VERBS.items() if f"Example: mailraft {name}" not in (each.help or "")
@@ -53,13 +54,15 @@ def test_each_verb_has_an_example_of_itself() -> None:
     assert not without
 
 
-def test_each_verb_has_an_output_for_programs() -> None:
-    """But those that are a process."""
+def test_each_command_has_json_output() -> None:
+    """Every command accepts --output, except those that run a process."""
     without = {name for name, each in VERBS.items() if not _options(each) >= {"-o", "--output"}}
     assert without <= PROCESSES
 
 
-def test_what_changes_something_can_be_tried_first() -> None:
-    """A verb that is not known to be harmless has a dry run; a list here that is old says so."""
+def test_each_modifying_command_has_a_dry_run() -> None:
+    """Every command has --dry-run unless it is listed here as harmless, and those lists are
+    exact.
+    """
     without = {name for name, each in VERBS.items() if "--dry-run" not in _options(each)}
     assert without - PROCESSES == LOOK | ADD

@@ -1,4 +1,4 @@
-"""mailraft upgrade and downgrade, with a cluster that says what the test wants."""
+"""Tests of `mailraft upgrade` and `mailraft downgrade` against a fake cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SERVER = ("--server", "127.0.0.1:1", "--insecure")
 
 
 class FakeCluster:
-    """Stands in for Operator: a cluster at level 3, that decides as the real one does."""
+    """A fake admin client for a cluster at feature level 3, which uses the real upgrade rules."""
 
     def __init__(self, *levels: int) -> None:
         self.seen = seen()
@@ -63,9 +63,9 @@ class FakeCluster:
 
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
-    """What every command talks to: n3 is not upgraded yet."""
+    """Return the fake cluster that every command connects to. Node n3 is not upgraded yet."""
     made = FakeCluster(4, 4, 3)
-    monkeypatch.setattr("mailraft.cluster.cli.reach.check", lambda *_: None)  # nobody listens
+    monkeypatch.setattr("mailraft.cluster.cli.reach.check", lambda *_: None)  # No server listens.
     for module in ("operator", "status"):
         monkeypatch.setattr(f"mailraft.cluster.ops.{module}.Operator", made)
     return made
@@ -77,15 +77,17 @@ def run(*words: str) -> Result:
 
 
 def first_line(*words: str) -> str:
-    """Of one that does well."""
+    """Run a command that must succeed, and return the first line of its output."""
     told = run(*words)
     assert told.exit_code == ExitCode.OK, told.output
     return told.stdout.splitlines()[0]
 
 
-def test_an_upgrade_from_its_middle_to_its_end(fake: FakeCluster) -> None:
-    """The status says what comes next; finalize is refused until that is done, then done once."""
-    before = "feature_level=3 versions: 0.5.0 on 2, 0.4.0 on 1; next: bring n3 to 0.5.0 or newer"
+def test_finishing_an_upgrade(fake: FakeCluster) -> None:
+    """`upgrade status` names the next step, and finalize succeeds only once all nodes are
+    upgraded.
+    """
+    before = "feature_level=3 versions: 0.5.0 on 2, 0.4.0 on 1; next: upgrade n3 to 0.5.0 or newer"
     assert first_line("upgrade", "status") == before
     told = run("upgrade", "finalize", "--yes")
     assert told.exit_code == ExitCode.FAILED
@@ -104,8 +106,8 @@ def test_an_upgrade_from_its_middle_to_its_end(fake: FakeCluster) -> None:
     assert first_line("upgrade", "status").endswith("; nothing to do")
 
 
-def test_a_leader_that_is_too_old_is_told_of(fake: FakeCluster) -> None:
-    """It knows of no levels: neither tells them nor finalizes."""
+def test_a_leader_that_is_too_old_is_reported(fake: FakeCluster) -> None:
+    """If the meta leader predates feature levels, both status and finalize say so."""
     fake.led_by_old = True
     assert "next: upgrade the other nodes" in first_line("upgrade", "status")
     told = run("upgrade", "finalize", "--yes")
@@ -113,32 +115,36 @@ def test_a_leader_that_is_too_old_is_told_of(fake: FakeCluster) -> None:
     assert "runs a version without feature levels" in told.stderr
 
 
-def test_one_version_comes_before_the_end(fake: FakeCluster) -> None:
-    """Two that understand the same are still an upgrade that is under way."""
+def test_mixed_versions_are_an_unfinished_upgrade(fake: FakeCluster) -> None:
+    """Nodes on different versions count as an unfinished upgrade, even at the same feature
+    level.
+    """
     fake.bring(4, 4, 4)
     fake.seen.map.nodes[2].version = "0.5.1"
-    assert first_line("upgrade", "status").endswith("next: bring all nodes to one version")
+    assert first_line("upgrade", "status").endswith("next: upgrade all nodes to the same version")
 
 
-def test_a_silent_node_is_next(fake: FakeCluster) -> None:
-    """It has to be asked before a level is enabled."""
+def test_an_unreachable_node_blocks_finalize(fake: FakeCluster) -> None:
+    """An unreachable node is the next thing to fix, because its feature level must be checked."""
     fake.bring(4, 4, 4)
     fake.seen = silent(fake.seen, 3)
-    assert "next: n3 does not answer" in first_line("upgrade", "status")
+    assert "next: n3 is unreachable" in first_line("upgrade", "status")
 
 
-def test_the_way_back_is_open_until_finalize(fake: FakeCluster) -> None:
-    """Not while a shard lacks a replica, since a restart takes another; never afterwards."""
+def test_a_downgrade_is_possible_until_finalize(fake: FakeCluster) -> None:
+    """A downgrade is possible only before finalize, and only while every shard has all its
+    replicas.
+    """
     assert first_line("downgrade", "validate") == (
-        "possible, node by node, to 0.4.0 or newer: feature level 3"
+        "possible, one node at a time, to 0.4.0 or newer: feature level 3"
     )
     well, fake.seen = fake.seen, silent(fake.seen, 2)
     told = run("downgrade", "validate")
     assert told.exit_code == ExitCode.FAILED
-    assert "not possible: n2 is silent; 3 shards lack live replicas" in told.stdout
+    assert "not possible: n2 is unreachable; 3 shards have too few live replicas" in told.stdout
     fake.seen = well
     well.map.feature_level = 4
     told = run("downgrade", "validate", "-o", "json")
     assert told.exit_code == ExitCode.FAILED
     [reason] = json.loads(told.stdout)["reasons"]
-    assert "no version before 0.5.0 understands it" in reason
+    assert "no version before 0.5.0 supports it" in reason

@@ -1,4 +1,4 @@
-"""What a process says that cannot start: the setting that is to blame, and no other."""
+"""Tests that a process which cannot start reports the actual cause."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def _starts(error: Exception) -> None:
     await compose._serve(lambda: cast(compose.Server, _Refusing(error)), SETTINGS)
 
 
-async def test_a_taken_port_is_the_listen_address_fault() -> None:
+async def test_a_port_in_use_is_blamed_on_listen_address() -> None:
     """The error names the address, and its exit status lets systemd retry the start."""
     expected = r"listen_address: cannot listen on 127\.0\.0\.1:7401"
     with pytest.raises(ListenError, match=expected) as raised:
@@ -40,14 +40,14 @@ async def test_a_taken_port_is_the_listen_address_fault() -> None:
     assert raised.value.exit_code == ExitCode.UNAVAILABLE
 
 
-async def test_a_file_that_cannot_be_opened_is_not() -> None:
-    """It is told with the file."""
+async def test_an_unreadable_file_is_not_blamed_on_listen_address() -> None:
+    """A file error during startup names the file, not the listen address."""
     with pytest.raises(ClusterError, match=r"cannot start: .*audit\.jsonl") as told:
         await _starts(PermissionError(13, "Permission denied", "audit.jsonl"))
     assert "listen_address" not in str(told.value)
 
 
 async def test_a_bug_keeps_its_traceback() -> None:
-    """No line stands for it."""
+    """An unexpected exception during startup propagates instead of becoming an error line."""
     with pytest.raises(RuntimeError, match="a bug"):
         await _starts(RuntimeError("a bug"))

@@ -1,4 +1,4 @@
-"""mailraft config check: what a start would trip over is told without one."""
+"""Tests that `mailraft config check` finds startup problems without starting a process."""
 
 import codecs
 import datetime as dt
@@ -30,7 +30,7 @@ def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def node(tmp_path: Path) -> Path:
-    """The settings of node 3, with all that a start needs."""
+    """Return the configuration file of node 3, with the map and certificates that it needs."""
     nodes = [
         cluster_pb2.Node(id=id_, name=f"n{id_}", address=f"127.0.0.1:740{id_}", weight_milli=1000)
         for id_ in (1, 2, 3)
@@ -59,20 +59,22 @@ def _check(path: Path, *options: str) -> Result:
 
 
 def test_good_settings(node: Path) -> None:
-    """One line, exit status 0, and nothing is made or changed."""
+    """Valid settings produce one line and exit status 0, and no file is created."""
     before = sorted(node.parent.rglob("*"))
     told = _check(node)
     assert (told.exit_code, told.stderr) == (ExitCode.OK, "")
-    assert told.stdout == f"OK node n=3 listens 127.0.0.1:7403 data {node.parent / 'data'}\n"
+    assert told.stdout == f"OK node n=3 listen 127.0.0.1:7403 data {node.parent / 'data'}\n"
     assert sorted(node.parent.rglob("*")) == before
 
 
 def test_a_router(node: Path) -> None:
-    """What has no number and no folder is a router's, unless --kind says else."""
+    """Settings without a node number or data directory are a router's, unless --kind says
+    otherwise.
+    """
     path = node.with_name("router.toml")
     path.write_text('listen_address = "127.0.0.1:0"\nmap_file = "map.json"\ninsecure = true\n')
     told = _check(path)
-    assert told.stdout == f"OK router listens 127.0.0.1:0 map {node.parent / 'map.json'}\n"
+    assert told.stdout == f"OK router listen 127.0.0.1:0 map {node.parent / 'map.json'}\n"
     told = _check(path, "--kind", "node")
     assert told.exit_code == ExitCode.USAGE
     assert "bad setting node" in told.stderr
@@ -105,8 +107,8 @@ def _leave(_: Path) -> None:
     [
         ({"listen_address": "7403"}, _leave, "listen_address", "must be HOST:PORT"),
         ({"listen_address": "127.0.0.1:x"}, _leave, "listen_address", "the port must be a number"),
-        ({"listen_address": "192.0.2.7:1"}, _leave, "listen_address", "no address of this machine"),
-        ({"metrics_address": "192.0.2.7:1"}, _leave, "metrics_address", "no address of this"),
+        ({"listen_address": "192.0.2.7:1"}, _leave, "listen_address", "not an address of this"),
+        ({"metrics_address": "192.0.2.7:1"}, _leave, "metrics_address", "not an address of this"),
         (
             {"metrics_address": "127.0.0.1:7403"},
             _leave,
@@ -117,31 +119,31 @@ def _leave(_: Path) -> None:
             {"insecure": True, "listen_address": "192.0.2.7:1"},
             _leave,
             "insecure",
-            "only allowed while listen_address is on loopback",
+            "allowed only if listen_address is a loopback address",
         ),
         ({"node": 4}, _leave, "node", "has no node 4"),
         ({"map_file": "no.json"}, _leave, "map_file", "cannot read the cluster map"),
         ({}, _damage("map.json"), "map_file", "is not valid"),
-        ({"node": 2}, _leave, "certs_folder", "node-2.pem is not there"),
-        ({"certs_folder": "no"}, _leave, "certs_folder", "ca.pem is not there"),
-        ({}, _damage("certs/node-3.key"), "certs_folder", "is no private key"),
-        ({}, _damage("certs/node-3.pem"), "certs_folder", "is no certificate"),
-        ({}, _swap_certificates, "certs_folder", "is the certificate of node-1, and peers expect"),
+        ({"node": 2}, _leave, "certs_folder", "node-2.pem does not exist"),
+        ({"certs_folder": "no"}, _leave, "certs_folder", "ca.pem does not exist"),
+        ({}, _damage("certs/node-3.key"), "certs_folder", "is not a private key"),
+        ({}, _damage("certs/node-3.pem"), "certs_folder", "is not a certificate"),
+        ({}, _swap_certificates, "certs_folder", "is the certificate of node-1, but peers expect"),
         ({}, _another_authority, "certs_folder", "was not signed by"),
-        ({}, _a_file_where_the_data_goes, "data_dir", "is no folder"),
-        ({"data_dir": "map.json/data"}, _leave, "data_dir", "is no folder"),
-        ({"audit_file": "map.json/audit.jsonl"}, _leave, "audit_file", "is no folder"),
+        ({}, _a_file_where_the_data_goes, "data_dir", "is not a directory"),
+        ({"data_dir": "map.json/data"}, _leave, "data_dir", "is not a directory"),
+        ({"audit_file": "map.json/audit.jsonl"}, _leave, "audit_file", "is not a directory"),
         ({"log_key_file": "absent.key"}, _leave, "log_key_file", "No such file"),
     ],
 )
-def test_what_is_wrong_is_named(
+def test_an_error_names_its_setting(
     node: Path,
     changes: dict[str, str | int | bool],
     spoil: Callable[[Path], object],
     setting: str,
     told: str,
 ) -> None:
-    """One line on standard error with the setting; the exit status is that of a usage error."""
+    """Each problem produces one error line that names the setting, and exit status 2."""
     _written(node, **changes)
     spoil(node.parent)
     result = _check(node)
@@ -153,10 +155,10 @@ def test_what_is_wrong_is_named(
 
 
 @pytest.mark.parametrize("days", [-2, authority.CERTIFICATE_DAYS + 1])
-def test_a_certificate_of_another_time(
+def test_a_certificate_outside_its_validity_period(
     node: Path, days: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that is not valid yet, or not any more, is told with its days."""
+    """A certificate that is expired or not yet valid is reported."""
 
     class Clock(dt.datetime):
         @classmethod
@@ -170,29 +172,31 @@ def test_a_certificate_of_another_time(
     told = _check(node)
     assert told.exit_code == ExitCode.USAGE
     assert "bad setting certs_folder" in told.stderr
-    assert "not now" in told.stderr
+    assert "is not currently valid" in told.stderr
 
 
 def test_a_certificate_that_callers_do_not_accept(
     node: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Clients look for one name in every certificate (wire.credentials)."""
+    """A server certificate is rejected if it lacks the name that clients verify
+    (wire.credentials).
+    """
     monkeypatch.setattr(authority, "DEFAULT_HOSTS", ("localhost",))
     (node.parent / "certs/node-3.pem").unlink()
     authority.ensure(node.parent / "certs", authority.names_of([3]))
-    assert "does not name 'mailraft'" in _check(node).stderr
+    assert "does not include the name 'mailraft'" in _check(node).stderr
 
 
-def test_a_folder_of_somebody_else(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What may not be written is told, also when the data folder is not made yet."""
+def test_an_unwritable_data_directory(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A data directory that cannot be created or written is reported."""
     monkeypatch.setattr(os, "access", lambda path, _: path != node.parent)
     told = _check(node)
     assert told.exit_code == ExitCode.USAGE
     assert f"bad setting data_dir: {node.parent} is not writable" in told.stderr
 
 
-def test_what_may_not_be_read(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A key of another user is one line too."""
+def test_an_unreadable_key(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A key file that this user cannot read is reported in one line."""
 
     def refuse(folder: Path, name: str) -> None:
         raise PermissionError(13, "Permission denied", str(folder / f"{name}.key"))
@@ -204,8 +208,8 @@ def test_what_may_not_be_read(node: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert "node-3.key: Permission denied" in told.stderr
 
 
-def test_values_and_where_they_are_from(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """--show tells each setting as the process would have it."""
+def test_show_prints_values_and_their_sources(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """--show prints the effective value and the source of each setting."""
     monkeypatch.setenv("MAILRAFT_LOG_LEVEL", "debug")
     monkeypatch.setenv("mailraft_stop_grace_s", "7")
     told = _check(node, "--show")
@@ -225,7 +229,7 @@ def test_values_and_where_they_are_from(node: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_no_secret_is_shown(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keys are files, of which the folder is shown; a secret setting would be stars."""
+    """--show prints only the paths of keys, and would mask a secret setting."""
     key = (node.parent / "certs/node-3.key").read_text().splitlines()[1]
     assert key not in _check(node, "--show").output
 
@@ -240,20 +244,28 @@ def test_no_secret_is_shown(node: Path, monkeypatch: pytest.MonkeyPatch) -> None
     assert "hush" not in repr(values)
 
 
-def test_what_may_not_be_meant(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A start would not mind these, so they are notes and the exit status stays 0."""
+def test_probable_mistakes_are_notes(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Settings that are probably mistakes but allow a start produce notes and exit status 0."""
     monkeypatch.setenv("MAILRAFT_LISTEN_ADRESS", "127.0.0.1:1")
     monkeypatch.setenv("MAILRAFT_SERVER", "127.0.0.1:7400")
     told = _check(_written(node, listen_address="127.0.0.1:7409"))
     assert told.exit_code == ExitCode.OK
     assert told.stderr.splitlines() == [
-        "note: MAILRAFT_LISTEN_ADRESS in the environment is no setting of this process: ignored",
-        "note: listen_address has port 7409, and others call this node at 127.0.0.1:7403",
+        (
+            "note: the environment variable MAILRAFT_LISTEN_ADRESS is not a setting of this "
+            "process and is ignored"
+        ),
+        (
+            "note: listen_address has port 7409, but the cluster map lists this node at "
+            "127.0.0.1:7403"
+        ),
     ]
 
 
-def test_the_copy_of_the_map_counts(node: Path) -> None:
-    """A node that has run goes by its own copy of the map: a later node is only there."""
+def test_the_saved_copy_of_the_map_takes_precedence(node: Path) -> None:
+    """The check uses a node's saved map, because a node that was added later is only listed
+    there.
+    """
     newer = mapfile.load(node.with_name("map.json"))
     newer.nodes.add(id=7, name="n7", address="127.0.0.1:7407", weight_milli=1000)
     newer.epoch += 1
@@ -268,8 +280,8 @@ def test_the_copy_of_the_map_counts(node: Path) -> None:
     assert "bad setting data_dir" in _check(node).stderr
 
 
-def test_a_map_is_made_once(tmp_path: Path) -> None:
-    """It places replicas apart, and is never written over."""
+def test_a_map_is_created_once(tmp_path: Path) -> None:
+    """`config map` places replicas on separate hosts and never overwrites an existing file."""
     path = tmp_path / "map.json"
     nodes = [f"--node={id_}=10.0.0.{1 + id_ // 3}:740{id_}@z" for id_ in (1, 2, 3, 4)]
     arguments = ["config", "map", str(path), *nodes, "--shards", "16"]
@@ -287,13 +299,13 @@ def test_a_map_is_made_once(tmp_path: Path) -> None:
     before = path.read_bytes()
     told = CliRunner().invoke(app, arguments)
     assert told.exit_code == ExitCode.USAGE
-    assert "is there already" in told.stderr
+    assert "already exists" in told.stderr
     assert path.read_bytes() == before
 
 
 @pytest.mark.parametrize("bad", ["1", "x=h:1", "0=h:1", "1=h", "1=h:1@z --node 1=h:2"])
 def test_a_map_of_bad_nodes(tmp_path: Path, bad: str) -> None:
-    """One line, and no file."""
+    """An invalid --node option produces one error line and no map file."""
     path = tmp_path / "map.json"
     nodes = [part for each in bad.split(" --node ") for part in ("--node", each)]
     told = CliRunner().invoke(app, ["config", "map", str(path), *nodes])
@@ -302,8 +314,8 @@ def test_a_map_of_bad_nodes(tmp_path: Path, bad: str) -> None:
     assert not path.exists()
 
 
-def test_a_process_that_runs_is_not_in_the_way(node: Path) -> None:
-    """Settings can be checked before a restart: the port may be taken."""
+def test_a_running_process_does_not_fail_the_check(node: Path) -> None:
+    """Settings can be checked before a restart, while their port is still in use."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen(1)
@@ -313,7 +325,7 @@ def test_a_process_that_runs_is_not_in_the_way(node: Path) -> None:
 
 @pytest.mark.parametrize("file", ["node.toml", "map.json"])
 def test_a_byte_order_mark(node: Path, file: str) -> None:
-    """Files that Windows saved are as good as others."""
+    """Files with a byte-order mark and CRLF line endings are accepted."""
     path = node.with_name(file)
     path.write_bytes(codecs.BOM_UTF8 + path.read_bytes().replace(b"\n", b"\r\n"))
     told = _check(node)
@@ -325,7 +337,7 @@ def test_a_byte_order_mark(node: Path, file: str) -> None:
     ("encoding", "told"), [("utf-16", "is UTF-16"), ("latin-1", "is not UTF-8 (line 1)")]
 )
 def test_another_encoding(node: Path, file: str, encoding: str, told: str) -> None:
-    """It is told to be that."""
+    """A file that is not UTF-8 is rejected with an error about its encoding."""
     path = node.with_name(file)
     path.write_text("# Müller\n" + path.read_text("utf-8"), encoding)
     result = _check(node)
@@ -334,16 +346,18 @@ def test_another_encoding(node: Path, file: str, encoding: str, told: str) -> No
 
 
 @pytest.mark.parametrize("level", ["WARNING", "Warning", "warning"])
-def test_a_level_in_any_case(node: Path, level: str) -> None:
-    """Python's own are in capitals."""
+def test_log_levels_are_case_insensitive(node: Path, level: str) -> None:
+    """Log level names are accepted in any case."""
     assert (
         settings.load(settings.NodeSettings, _written(node, log_level=level)).log_level == "warning"
     )
 
 
 def test_a_misspelt_setting(node: Path) -> None:
-    """It is named with the right one, also where that one is missing now."""
+    """A misspelled setting is reported with a suggestion, rather than the correct one as
+    missing.
+    """
     node.write_text(node.read_text("utf-8").replace("listen_address", "lisen_adress"), "utf-8")
     told = _check(node)
     assert "bad setting lisen_adress" in told.stderr
-    assert "there is no such setting: did you mean listen_address?" in told.stderr
+    assert "unknown setting: did you mean listen_address?" in told.stderr

@@ -1,4 +1,4 @@
-"""mailraft debug bundle: what is in it, and what never is."""
+"""Tests of what `mailraft debug bundle` includes and what it redacts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SLOW = {"event": EVENT, "method": "MessageService/GetMessage", "took_ms": 12.5, 
 
 
 def redacted(line: object) -> Any:
-    """A log line, or an audit line's value."""
+    """Return a JSON log line after redaction."""
     [told] = REDACTOR.lines([json.dumps(line)])
     return json.loads(told)
 
@@ -35,24 +35,25 @@ def redacted(line: object) -> Any:
         ("mx1.example.org is silent", "mx1.example.org"),
     ],
 )
-def test_addresses_become_stand_ins(text: str, gone: str) -> None:
-    """The same for the same, and others for others; the rest of the line stays."""
+def test_addresses_become_pseudonyms(text: str, gone: str) -> None:
+    """Each address gets its own pseudonym, consistently, and the rest of the line is kept."""
     told = REDACTOR.text(text)
     assert gone not in told
     assert told == REDACTOR.text(text)
     assert set(told.split()) & set(text.split())
     assert REDACTOR.text("1.2.3.4") != REDACTOR.text("1.2.3.5")
-    assert Redactor({}).text("1.2.3.4") != Redactor({}).text("1.2.3.4")  # in each bundle others
+    # Each bundle has its own key.
+    assert Redactor({}).text("1.2.3.4") != Redactor({}).text("1.2.3.4")
 
 
-def test_figures_and_names_of_code_stay() -> None:
-    """A version, a time, a method, a keyed hash."""
+def test_numbers_and_code_names_are_kept() -> None:
+    """Versions, times, method names and account hashes survive redaction unchanged."""
     line = {**SLOW, "timestamp": "2026-11-24T12:00:00.123456Z", "version": "0.3.0", "index": 1234}
     assert redacted(line) == line
 
 
-def test_an_exception_tells_where_and_not_what() -> None:
-    """Its text may quote mail."""
+def test_an_exception_keeps_its_location_but_not_its_message() -> None:
+    """An exception's message is removed, because it may quote mail."""
     frame = {"filename": "x.py", "lineno": 7, "name": "apply", "line": "raise E(secretword)"}
     error = {"exc_type": "ValueError", "exc_value": "secretword", "frames": [frame]}
     told = redacted({"event": "failed", "exception": [error]})
@@ -62,15 +63,17 @@ def test_an_exception_tells_where_and_not_what() -> None:
     assert redacted({"exception": "Traceback: secretword"})["exception"] == "left out"
 
 
-def test_what_is_no_log_line_is_counted() -> None:
-    """Who knows what is in it."""
+def test_lines_that_are_not_json_are_only_counted() -> None:
+    """Lines that are not JSON are omitted and counted, because their content is unknown."""
     told = list(REDACTOR.lines(["Traceback (most recent call last):", "", '{"event": "x"}']))
     assert json.loads(told[-1])["left_out"] == 1
     assert "Traceback" not in "".join(told)
 
 
-def test_an_audit_line_keeps_the_role_of_who_called() -> None:
-    """Not the name, the address, or why it was refused."""
+def test_an_audit_line_keeps_only_the_role_of_the_caller() -> None:
+    """A redacted audit line keeps the caller's role, but not its name, address or rejection
+    reason.
+    """
     line = {
         "time": "2026-11-24T12:00:00Z",
         "outcome": "refused",
@@ -87,7 +90,9 @@ def test_an_audit_line_keeps_the_role_of_who_called() -> None:
 
 
 def site(folder: Path) -> tuple[str, ...]:
-    """Settings, log and audit log of one node that does not run; the options that name them."""
+    """Write the settings and logs of a stopped node, and return the CLI options that refer to
+    them.
+    """
     (folder / "certs").mkdir()
     config = folder / "node-1.toml"
     config.write_text(
@@ -101,7 +106,7 @@ def site(folder: Path) -> tuple[str, ...]:
 
 
 def unpacked(path: Path) -> dict[str, str]:
-    """Contents by names, without the folder that all are in."""
+    """Return the files of a bundle by name, without the top-level directory."""
     with tarfile.open(path) as archive:
         entries = {each.name: archive.extractfile(each) for each in archive.getmembers()}
         return {
@@ -109,10 +114,12 @@ def unpacked(path: Path) -> dict[str, str]:
         }
 
 
-def test_it_serves_while_the_cluster_does_not(
+def test_a_bundle_is_created_while_the_cluster_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What cannot be had is named; what is on disk is there, by process."""
+    """Without a cluster, the bundle contains the local files and lists what could not be
+    collected.
+    """
     monkeypatch.setattr("mailraft.cluster.cli.observe.debug.ASK_S_MAX", 0.5)
     options, path = site(tmp_path), tmp_path / "x.tar.gz"
     tried = CliRunner().invoke(app, ["debug", "bundle", str(path), *options, "--dry-run"])
@@ -122,7 +129,7 @@ def test_it_serves_while_the_cluster_does_not(
     told = CliRunner().invoke(app, ["debug", "bundle", str(path), *options])
     assert told.exit_code == 0, told.output
     assert "redacted" in told.stdout
-    assert "without status.json" in told.stdout
+    assert "missing status.json" in told.stdout
     files = unpacked(path)
     assert {"versions.json", "configuration/node-1.json", "logs/node-1.log"} <= files.keys()
     assert json.loads(files["slow-log/node-1.log"]) == SLOW
@@ -130,11 +137,11 @@ def test_it_serves_while_the_cluster_does_not(
     assert "ada" not in "".join(files.values())
     assert path.stat().st_mode & 0o077 == 0
     again = CliRunner().invoke(app, ["debug", "bundle", str(path), *options])
-    assert again.exit_code == 2, "an archive that is there is not replaced"
+    assert again.exit_code == 2, "an existing archive must not be replaced"
 
 
-def test_unredacted_it_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And holds the lines as they are."""
+def test_an_unredacted_bundle_is_labelled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With --no-redact, the bundle keeps all lines unchanged and the command says so."""
     monkeypatch.setattr("mailraft.cluster.cli.observe.debug.ASK_S_MAX", 0.5)
     path = tmp_path / "x.tar.gz"
     options = (*site(tmp_path), "--no-redact")

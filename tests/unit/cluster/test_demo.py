@@ -1,4 +1,6 @@
-"""The demo's judgement: it must see what is lost, doubled or changed, else its "0" says nothing."""
+"""Tests that the demo detects lost, duplicated and changed messages, so its zero counts mean
+something.
+"""
 
 import hashlib
 from pathlib import Path
@@ -22,7 +24,7 @@ def _body(raw: bytes) -> Body:
 
 
 def _judged(bodies: dict[str, Body | str], listed: list[str] | None = None) -> Comparison:
-    """What is said of one account that got M1 (one), M2 (two) and M3 (one again)."""
+    """Compare bodies with an account that received M1 (one), M2 (two) and M3 (one again)."""
     ledger = Ledger()
     ledger.stored["alice"] = {
         "M1": _sent("1.eml", b"one"),
@@ -38,23 +40,25 @@ def _judged(bodies: dict[str, Body | str], listed: list[str] | None = None) -> C
 GOOD = {"M1": _body(b"one"), "M2": _body(b"two"), "M3": _body(b"one")}
 
 
-def test_imap_has_to_show_mail_with_crlf() -> None:
-    """And the replicas as it was sent."""
+def test_imap_must_return_messages_with_crlf() -> None:
+    """The demo expects CRLF line endings from IMAP, and the original bytes from the replicas."""
     ledger = Ledger()
     ledger.stored["alice"]["M1"] = ledger.send("1.eml", "alice", b"a\nb\r\n")
     assert ledger.with_crlf().stored["alice"] == {"M1": _sent("1.eml", b"a\r\nb\r\n")}
     assert ledger.stored["alice"] == {"M1": _sent("1.eml", b"a\nb\r\n")}
 
 
-def test_all_is_there() -> None:
-    """Every delivery is identical, repeated messages too."""
+def test_intact_messages_are_clean() -> None:
+    """If every delivery is read back identically, including repeated ones, the comparison is
+    clean.
+    """
     judged = _judged({**GOOD})
     assert judged.clean
     assert (judged.read, judged.identical) == (3, 3)
 
 
 def test_a_missing_message_is_lost() -> None:
-    """Also when the same message is there from another delivery."""
+    """A missing message counts as lost, even if another delivery has the same content."""
     judged = _judged({name: GOOD[name] for name in ("M1", "M2")})
     assert judged.lost == {("alice", "M3")}
     assert not judged.clean
@@ -62,7 +66,7 @@ def test_a_missing_message_is_lost() -> None:
 
 
 def test_a_body_that_cannot_be_read_is_lost() -> None:
-    """With what the replica said."""
+    """An unreadable body counts as lost, and the replica's error is reported."""
     judged = _judged({**GOOD, "M2": "blob is damaged here"})
     assert judged.lost == {("alice", "M2")}
     assert judged.first_bad.endswith("blob is damaged here")
@@ -70,26 +74,26 @@ def test_a_body_that_cannot_be_read_is_lost() -> None:
 
 @pytest.mark.parametrize("raw", [b"twO", b"two\n", b"", b"one"])
 def test_other_bytes_are_different(raw: bytes) -> None:
-    """One byte less, more or other; also another message's bytes."""
+    """A body counts as different if any byte differs, or if it belongs to another message."""
     judged = _judged({**GOOD, "M2": _body(raw)})
     assert judged.different == {("alice", "M2")}
     assert judged.identical == 2
 
 
-def test_a_message_that_nobody_was_told_of_is_a_duplicate() -> None:
-    """A delivery that was done twice shows as one message id more."""
+def test_an_unexpected_message_is_a_duplicate() -> None:
+    """An extra message ID, which a repeated delivery would create, counts as a duplicate."""
     judged = _judged({**GOOD, "M9": _body(b"two")})
     assert judged.duplicates == {("alice", "M9")}
 
 
 def test_a_message_that_is_listed_twice_is_a_duplicate() -> None:
-    """Within one listing."""
+    """A message that appears twice in one listing counts as a duplicate."""
     judged = _judged({**GOOD}, ["M1", "M2", "M3", "M2"])
     assert judged.duplicates == {("alice", "M2")}
 
 
 def test_an_unacknowledged_delivery_may_be_there_once() -> None:
-    """Its answer was lost, not its mail; but only once."""
+    """An unacknowledged delivery may have been stored once, but a second copy is a duplicate."""
     judged = _judged({**GOOD, "M4": _body(b"four")})
     assert judged.clean
     assert judged.unacknowledged_stored == {("alice", "M4")}
@@ -97,8 +101,8 @@ def test_an_unacknowledged_delivery_may_be_there_once() -> None:
     assert twice.duplicates == {("alice", "M5")}
 
 
-def test_the_silence_after_the_kill() -> None:
-    """The longest gap around the kill on the shards that were led, whatever others did."""
+def test_the_outage_after_the_kill() -> None:
+    """The outage is the longest gap around the kill on the shards that the killed node led."""
     ledger = Ledger(began_s=0.0)
     ledger.times_s[1] = [0.1, 0.9, 1.05, 2.5, 2.6, 9.0]
     ledger.times_s[2] = [0.5, 1.9, 2.0]
@@ -110,7 +114,7 @@ def test_the_silence_after_the_kill() -> None:
 
 
 class _Deliveries:
-    """As far as an outcome looks at them."""
+    """A fake with the attributes of the demo's deliveries that an Outcome reads."""
 
     def __init__(self, plan: Plan, killed_at: int) -> None:
         self.plan, self.ledger = plan, Ledger(acknowledged=plan.messages)
@@ -121,7 +125,7 @@ class _Deliveries:
     ("killed_at", "passes"), [(0, False), (24, False), (25, True), (75, True), (76, False)]
 )
 def test_the_kill_has_to_be_in_the_middle(tmp_path: Path, killed_at: int, passes: bool) -> None:
-    """From 25% to 75% of the acknowledgements: else the run proves little, and fails."""
+    """The run fails unless the kill happened between 25% and 75% of the acknowledgements."""
     (tmp_path / "a.eml").write_bytes(b"x")
     plan = Plan.of(Corpus(tmp_path), 100)
     read = Comparison(identical=300)
@@ -129,8 +133,8 @@ def test_the_kill_has_to_be_in_the_middle(tmp_path: Path, killed_at: int, passes
     assert (outcome.problems() == []) is passes
 
 
-def test_what_is_lost_fails_the_run(tmp_path: Path) -> None:
-    """So does what is doubled, changed, or was never acknowledged."""
+def test_lost_mail_fails_the_run(tmp_path: Path) -> None:
+    """Lost, duplicated, changed or unacknowledged messages each fail the run."""
     (tmp_path / "a.eml").write_bytes(b"x")
     plan = Plan.of(Corpus(tmp_path), 100)
     for name in ("lost", "different", "duplicates"):
@@ -145,8 +149,8 @@ def test_what_is_lost_fails_the_run(tmp_path: Path) -> None:
     assert "a.eml: NO_LEADER" in problem
 
 
-def test_what_was_not_read_back_fails_the_run(tmp_path: Path) -> None:
-    """A replica that was passed over proves nothing."""
+def test_an_incomplete_read_back_fails_the_run(tmp_path: Path) -> None:
+    """The run fails if any message was not read back from every replica."""
     (tmp_path / "a.eml").write_bytes(b"x")
     plan = Plan.of(Corpus(tmp_path), 100)
     read = Comparison(identical=299)
@@ -155,15 +159,15 @@ def test_what_was_not_read_back_fails_the_run(tmp_path: Path) -> None:
 
 
 def test_no_corpus(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A path without mail: one line, the status for usage, and no cluster was started."""
+    """A corpus path without mail is a usage error, and no cluster is started."""
     status = demo.main(["--corpus", str(tmp_path / "none"), "--dir", str(tmp_path / "d")])
     assert status == ExitCode.USAGE
     assert "error: there is no corpus at" in capsys.readouterr().out
     assert not (tmp_path / "d").exists()
 
 
-def test_a_folder_that_is_in_use(tmp_path: Path) -> None:
-    """--dir must be empty: the demo would leave its own data among others."""
+def test_a_directory_that_is_not_empty(tmp_path: Path) -> None:
+    """--dir must be empty, so that the demo does not mix its data with other files."""
     (tmp_path / "mine").touch()
     with pytest.raises(SystemExit) as caught:
         demo.main(["--dir", str(tmp_path)])

@@ -1,4 +1,4 @@
-"""deploy/: the units as systemd reads them, and that what they run and wait for is what we have."""
+"""Tests that the systemd units and container files in deploy/ are valid and match the code."""
 
 import asyncio
 import configparser
@@ -27,7 +27,8 @@ SYSTEMD = ROOT / "deploy/systemd"
 NODE, ROUTER = SYSTEMD / "mailraft-node@.service", SYSTEMD / "mailraft-router.service"
 GATEWAY = SYSTEMD / "mailraft-gateway.service"
 UNITS = pytest.mark.parametrize("unit", [NODE, ROUTER, GATEWAY], ids=["node", "router", "gateway"])
-EXPOSURE_MAX = 20  # in tenths, as `systemd-analyze security` counts: 0 is none, 100 all
+# In tenths of the `systemd-analyze security` score, where 0 is best and 100 is worst.
+EXPOSURE_MAX = 20
 needs_systemd_analyze = pytest.mark.skipif(
     shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed here"
 )
@@ -41,7 +42,7 @@ def _service(unit: Path) -> configparser.SectionProxy:
 
 
 def _copied(unit: Path, folder: Path, text: str = "") -> Path:
-    """The unit as an instance, running a program that is there: systemd wants to see it."""
+    """Copy a unit as an instance whose ExecStart program exists, as systemd-analyze requires."""
     copy = folder / unit.name.replace("@", "@3")
     program = _service(unit)["ExecStart"].split()[0]
     copy.write_text((text or unit.read_text("utf-8")).replace(program, shutil.which("true") or ""))
@@ -56,8 +57,8 @@ def _analyze(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @needs_systemd_analyze
 @UNITS
-def test_systemd_takes_the_unit(unit: Path, tmp_path: Path) -> None:
-    """Without a word: what it only warns of (an unknown key) would be ignored."""
+def test_systemd_accepts_the_unit(unit: Path, tmp_path: Path) -> None:
+    """systemd-analyze reports no warning, since systemd would silently ignore an unknown key."""
     copy = _copied(unit, tmp_path)
     told = _analyze("verify", str(copy))
     about = [line for line in told.stderr.splitlines() if unit.stem.split("@")[0] in line]
@@ -66,7 +67,7 @@ def test_systemd_takes_the_unit(unit: Path, tmp_path: Path) -> None:
 
 @needs_systemd_analyze
 def test_a_bad_unit_is_found(tmp_path: Path) -> None:
-    """What the test above relies on: a misspelt key is told."""
+    """systemd-analyze reports a misspelled key, which shows that its silence is meaningful."""
     bad = NODE.read_text("utf-8").replace("LimitNOFILE", "LimitNOFILES")
     told = _analyze("verify", str(_copied(NODE, tmp_path, bad)))
     assert "LimitNOFILES" in told.stderr
@@ -75,7 +76,7 @@ def test_a_bad_unit_is_found(tmp_path: Path) -> None:
 @needs_systemd_analyze
 @UNITS
 def test_the_unit_is_hardened(unit: Path, tmp_path: Path) -> None:
-    """An intruder gets little: it stays in the range that systemd calls OK."""
+    """Each unit's exposure score stays within the range that systemd rates as OK."""
     copy = _copied(unit, tmp_path)
     told = _analyze("security", "--offline=yes", f"--threshold={EXPOSURE_MAX}", str(copy))
     if "unrecognized option" in told.stderr:
@@ -85,7 +86,7 @@ def test_the_unit_is_hardened(unit: Path, tmp_path: Path) -> None:
 
 @UNITS
 def test_the_unit_runs_our_command(unit: Path) -> None:
-    """With arguments that it takes, and the settings that operations.md writes."""
+    """Each unit runs a valid mailraft command with the paths that operations.md documents."""
     program, name, *arguments = shlex.split(_service(unit)["ExecStart"])
     (command,) = (each for path, each, _ in gen_docs.commands() if path == f"mailraft {name}")
     config = command.make_context(name, arguments).params["config"]
@@ -96,7 +97,9 @@ def test_the_unit_runs_our_command(unit: Path) -> None:
 
 @UNITS
 def test_the_unit_waits_for_a_clean_stop(unit: Path) -> None:
-    """By default a process leaves long before systemd would kill it; its mistakes it keeps."""
+    """Each unit allows enough time for a clean shutdown, and does not restart after a usage
+    error.
+    """
     grace, drain = (
         kind.model_fields[name].default
         for kind, name in ((NodeSettings, "stop_grace_s"), (RouterSettings, "drain_s"))
@@ -109,7 +112,9 @@ def test_the_unit_waits_for_a_clean_stop(unit: Path) -> None:
 
 
 def test_the_container_is_marked_as_untested() -> None:
-    """Until an engine runs in CI, whoever reads them is told. No image names a host."""
+    """The container files are marked as untested until CI runs them, and no image names a
+    registry.
+    """
     for name in ("Containerfile", "compose.yaml"):
         text = (ROOT / "deploy/container" / name).read_text("utf-8")
         assert text.startswith("# UNTESTED")
@@ -119,7 +124,9 @@ def test_the_container_is_marked_as_untested() -> None:
 
 
 def test_each_container_has_its_own_key_only(tmp_path: Path) -> None:
-    """After the commands that compose.yaml begins with; nor does any get the authority's."""
+    """After the setup commands in compose.yaml, each container has only its own key and not the
+    CA's.
+    """
     commands = re.findall(r"^#     (.+)$", COMPOSE, re.MULTILINE)
     script = "\n".join(each for each in commands if not each.startswith("sudo "))
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -137,14 +144,14 @@ def test_each_container_has_its_own_key_only(tmp_path: Path) -> None:
     assert {each for each in others if not each.startswith("./certs/")} == {"./map.json", "./tls"}
 
 
-def test_the_image_gets_every_room() -> None:
-    """Without one the wheel cannot be built."""
+def test_the_image_includes_every_package() -> None:
+    """The container build context includes every top-level package, which the wheel needs."""
     taken = (ROOT / "deploy/container/Containerfile.dockerignore").read_text("utf-8").split()
     assert {f"!{folder.split('/')[0]}" for folder in ROOMS.values()} <= set(taken)
 
 
-def test_the_gateway_takes_its_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As compose.yaml has it."""
+def test_the_gateway_accepts_its_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The gateway's environment variables in compose.yaml are valid settings."""
     for name, value in re.findall(r"(MAILRAFT_\w+): (.+)", COMPOSE.partition("  gateway:")[2]):
         monkeypatch.setenv(name, value)
     assert load(GatewaySettings, None).imaps_address == "0.0.0.0:1993"
@@ -154,13 +161,15 @@ def test_the_gateway_takes_its_environment(monkeypatch: pytest.MonkeyPatch) -> N
 async def test_the_health_check_passes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    """With the process' own certificate, once it is ready, and not before."""
+    """The container health check uses the process's own certificate and passes only once it is
+    ready.
+    """
     made = authority.ensure(tmp_path, authority.names_of([1]))
     for other in made:
         if other != name:
             (tmp_path / f"{other}.key").unlink()
     monkeypatch.setattr(probes, "is_loopback", lambda _: False)
-    checks = {"serving": "it starts"}
+    checks = {"serving": "starting"}
     port = probes.Probes(lambda: checks)
     await port.start("127.0.0.1:0", Credentials(tmp_path, name))
     script = textwrap.dedent(COMPOSE.partition("    - |\n")[2].partition("  interval:")[0])

@@ -30,7 +30,7 @@ def gateway_settings(**values: Any) -> GatewaySettings:
 
 
 def test_a_gateway_prefers_its_own_certificate(tmp_path: Path) -> None:
-    """It uses `client`, with a note, until `certs init` has created one of the gateway role."""
+    """A gateway uses `client`, with a note, until `certs init` creates a gateway certificate."""
     loaded = gateway_settings(certs_folder=tmp_path)
     authority.ensure(tmp_path, [("client", Role.SERVICE)])
     assert compose.gateway_certificate(loaded) == "client"
@@ -52,7 +52,7 @@ def test_a_service_certificate_named_gateway_keeps_its_role(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("domain", ["a.org, b.org", "a.org b.org", "@a.org", ".a.org", "*.org", ""])
 def test_an_entry_of_domains_is_one_domain(tmp_path: Path, domain: str) -> None:
-    """An entry that no address can match is refused with the name of the setting."""
+    """A `domains` entry that no address can match is rejected with the name of the setting."""
     path = tmp_path / "gateway.toml"
     path.write_text(f'server = "h:1"\ninsecure = true\ndomains = ["bücher.example", "{domain}"]')
     with pytest.raises(SettingsError, match=r"bad setting domains\.1 .*one domain"):
@@ -60,7 +60,7 @@ def test_an_entry_of_domains_is_one_domain(tmp_path: Path, domain: str) -> None:
 
 
 def test_socket_paths_are_checked(tmp_path: Path) -> None:
-    """`config check` refuses a path at which the gateway could not create its socket."""
+    """`config check` rejects a path at which the gateway could not create its socket."""
     (tmp_path / "file").touch()
     for path, reason in (
         (f"{tmp_path}/missing/lmtp", "does not exist"),
@@ -90,7 +90,9 @@ def install(tmp_path: Path, name: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_a_new_installation_is_reached_through_a_link(tmp_path: Path) -> None:
-    """A later installation cannot overwrite the running release through that link."""
+    """install.sh links to a versioned directory, and a later run cannot overwrite it through the
+    link.
+    """
     assert install(tmp_path, "mailraft").returncode == 0
     assert (tmp_path / "mailraft").readlink() == Path("mailraft-1.2.3")
     again = install(tmp_path, "mailraft")
@@ -99,7 +101,7 @@ def test_a_new_installation_is_reached_through_a_link(tmp_path: Path) -> None:
 
 
 def test_an_installation_in_the_directory_itself_becomes_a_link(tmp_path: Path) -> None:
-    """The old release stays in use, and `ln -sfn` then switches to the new one."""
+    """An installation without a link is converted to one, so that `ln -sfn` can switch releases."""
     (tmp_path / "mailraft").mkdir()
     (tmp_path / "mailraft/pyvenv.cfg").write_text("old")
     assert install(tmp_path, "mailraft-1.2.3").returncode == 0

@@ -1,4 +1,4 @@
-"""What nodes and routers say of their readiness, and why not."""
+"""Tests of the readiness checks of nodes and routers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """All three are up, and everybody knows who leads."""
+    """Yield three running nodes that all pass their readiness checks."""
     found = Nodes(tmp_path)
     for number in (1, 2, 3):
         await found.start(number)
@@ -33,12 +33,14 @@ async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
 
 
 def wrong(nodes: Nodes, number: int) -> dict[str, str]:
-    """What does not hold at a node, and why."""
+    """Return a node's failing readiness checks with their reasons."""
     return {name: why for name, why in nodes.running[number].checks().items() if why}
 
 
 async def test_without_a_majority(nodes: Nodes) -> None:
-    """The one that is left says of which shard it knows no leader, until there is one again."""
+    """Without a majority, the remaining node reports the leaderless shard until a leader is
+    elected.
+    """
     left, *others = [*sorted({1, 2, 3} - {nodes.leader}), nodes.leader]
     for number in others:
         await nodes.stop(number)
@@ -47,8 +49,8 @@ async def test_without_a_majority(nodes: Nodes) -> None:
     await until(lambda: not wrong(nodes, left))
 
 
-async def test_data_that_is_still_to_be_fetched(nodes: Nodes) -> None:
-    """A node whose folder was lost is not ready before it has again what it should hold."""
+async def test_a_node_that_is_still_fetching_its_data(nodes: Nodes) -> None:
+    """A node that lost its data directory is not ready until it has fetched its replicas again."""
     async with nodes.client() as mail:
         await mail.create_account("alice")
         await mail.deliver(b"Subject: one\r\n\r\n1\r\n", to=["alice"])
@@ -64,13 +66,13 @@ async def test_data_that_is_still_to_be_fetched(nodes: Nodes) -> None:
 
 
 async def test_a_stopped_replica(nodes: Nodes) -> None:
-    """Serves nothing any more, whatever else holds."""
-    next(iter(nodes.running[1].replicas())).stop("as if it were damaged")
+    """A node with a stopped replica is not ready."""
+    next(iter(nodes.running[1].replicas())).stop("simulated damage")
     assert wrong(nodes, 1) == {"replicas": f"stopped: of shard {SHARD}"}
 
 
 async def test_a_disk_that_hangs(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Is told while it hangs, and no longer."""
+    """A node is not ready while a disk flush hangs, and becomes ready again afterwards."""
     monkeypatch.setattr(node_server, "FLUSH_HUNG_S", 0.1)
     store = nodes.store(nodes.leader)
     flush = store.flush
@@ -89,7 +91,7 @@ async def test_a_disk_that_hangs(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) 
 
 
 async def test_a_router(nodes: Nodes) -> None:
-    """Is ready as long as it does not know that no node answers."""
+    """A router is ready unless it knows that no node responds."""
     router = await service.serve(nodes.map, Insecure(), "127.0.0.1:0")
     try:
         assert router.checks() == {"serving": "", "nodes": ""}
@@ -102,7 +104,7 @@ async def test_a_router(nodes: Nodes) -> None:
 
 
 async def test_grpc_health_of_a_node_that_stops(nodes: Nodes) -> None:
-    """Whoever watches a service is told before its calls are ended."""
+    """gRPC health watchers see NOT_SERVING before a stopping node ends their calls."""
     stopping = next(number for number in (1, 2, 3) if number != nodes.leader)
     address = nodes.map.nodes[stopping - 1].address
     async with grpc.aio.insecure_channel(address) as channel:

@@ -1,4 +1,4 @@
-"""What people type to say which messages they mean."""
+"""Tests of the CLI's message query parser."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ DAY_MS = 86_400_000
 
 
 def text(field: str, value: str) -> MessageFilter:
-    """A condition of that field."""
+    """Return a filter that matches `value` in a text field."""
     number = search_pb2.TextField.Value(f"TEXT_FIELD_{field}")
     return MessageFilter(text=TextMatch(field=number, value=value))
 
 
 def ms(*date: int) -> int:
-    """Of a day in UTC."""
+    """Return the Unix milliseconds of midnight UTC on a date."""
     return round(dt.datetime(*date, tzinfo=dt.UTC).timestamp() * 1000)  # type: ignore[misc,arg-type]
 
 
@@ -33,12 +33,12 @@ SEEN, UNSEEN = MessageFilter(has_keyword="$seen"), MessageFilter(not_keyword="$s
 
 
 def either(*filters: MessageFilter) -> MessageFilter:
-    """One of these."""
+    """Return a filter that matches any of the filters."""
     return MessageFilter(any_of=FilterList(filters=filters))
 
 
 def both(*filters: MessageFilter) -> MessageFilter:
-    """All of these."""
+    """Return a filter that matches all of the filters."""
     return MessageFilter(all_of=FilterList(filters=filters))
 
 
@@ -81,7 +81,7 @@ def both(*filters: MessageFilter) -> MessageFilter:
     ],
 )
 def test_conditions(words: list[str], conditions: list[MessageFilter]) -> None:
-    """Of IMAP SEARCH, in any case; in one word for the shell or in several."""
+    """IMAP SEARCH conditions are parsed in any case, as one shell word or as several."""
     assert parse(words).conditions == conditions
 
 
@@ -95,13 +95,13 @@ def test_conditions(words: list[str], conditions: list[MessageFilter]) -> None:
         (["uid", "25:20", "in", "Work"], Query(mailbox="Work", uids=[(20, 25)])),
     ],
 )
-def test_messages_that_are_named(words: list[str], query: Query) -> None:
-    """Ids and UIDs stand for themselves."""
+def test_ids_and_uids(words: list[str], query: Query) -> None:
+    """Message IDs and UID sets are parsed without a keyword."""
     assert parse(words) == query
 
 
 def test_mailboxes_by_name() -> None:
-    """The first is searched; any other is a condition, in whatever it stands."""
+    """The first mailbox term selects the mailbox to search, and later ones become conditions."""
     query = parse(["mailbox", "A", "not", "mailbox", "B"])
     assert query.mailbox == "A"
     found = query.filter({"B": "F2"}.__getitem__)
@@ -109,8 +109,8 @@ def test_mailboxes_by_name() -> None:
     assert found.all_of.filters[0].none_of.filters[0].in_mailbox_id == "F2"
 
 
-def test_how_long_ago() -> None:
-    """30d is thirty days before now."""
+def test_a_relative_date() -> None:
+    """The date 30d means thirty days before now."""
     [found] = parse(["before", "30d"]).conditions
     assert abs(found.received.below_ms + 30 * DAY_MS - time.time() * 1000) < 60_000
 
@@ -118,34 +118,34 @@ def test_how_long_ago() -> None:
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        (["unred"], "'unred' is no condition"),
-        (["from"], "`from` is the last word"),
-        (["or", "seen"], "`or` stands before its conditions"),
+        (["unred"], "'unred' is not a search condition"),
+        (["from"], "`from` needs an argument"),
+        (["or", "seen"], "`or` must be followed by its conditions"),
         (["("], r"a `\)` is missing"),
-        ([")"], r"'\)' is no condition"),
-        ([" "], "is no condition"),
-        (["'from bob"], "cannot read"),
-        (["since", "soon"], "since: 'soon' is no time"),
-        (["larger", "big"], "larger: 'big' is no size"),
-        (["not", "17"], "ids and UIDs cannot stand behind"),
-        (["M1", "seen"], "not both"),
-        (["uid", "x"], "'x' is no UID"),
+        ([")"], r"'\)' is not a search condition"),
+        ([" "], "is not a search condition"),
+        (["'from bob"], "cannot parse"),
+        (["since", "soon"], "since: 'soon' is not a time"),
+        (["larger", "big"], "larger: 'big' is not a size"),
+        (["not", "17"], "IDs and UIDs cannot be used after"),
+        (["M1", "seen"], "cannot be combined with search conditions"),
+        (["uid", "x"], "'x' is not a UID"),
     ],
 )
-def test_what_cannot_be_understood(words: list[str], told: str) -> None:
-    """It is told, and nothing else is done instead."""
+def test_an_invalid_query_is_rejected(words: list[str], told: str) -> None:
+    """An invalid query raises an error that explains the problem."""
     with pytest.raises(SettingsError, match=told):
         parse(words)
 
 
 @pytest.mark.parametrize("word", ["seen", "Seen", "$seen", "\\Seen", "read"])
 def test_one_flag_has_many_names(word: str) -> None:
-    """IMAP's, JMAP's, and what people say."""
+    """The IMAP, JMAP and colloquial names of a flag all map to the same keyword."""
     assert keyword(word) == "$seen"
 
 
-def test_other_keywords_stay() -> None:
-    """But for their case, which does not count."""
+def test_other_keywords_are_only_lowercased() -> None:
+    """Keywords that are not known flags are only converted to lower case."""
     assert [keyword(each) for each in ("Work", "$Junk", "\\deleted")] == [
         "work",
         "$junk",
@@ -153,7 +153,7 @@ def test_other_keywords_stay() -> None:
     ]
 
 
-def test_uids_are_put_in_order() -> None:
-    """As the API wants them: ascending, none twice."""
+def test_uid_ranges_are_sorted_and_merged() -> None:
+    """UID ranges are sorted and merged, as the API requires."""
     pairs: Any = [(9, 9), (1, 3), (2, 5), (6, 7)]
     assert list(uid_set("F1", 1, pairs).ranges) == [1, 7, 9, 9]

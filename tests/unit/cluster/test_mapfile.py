@@ -37,15 +37,15 @@ def test_a_map_covers_everything(count: int, shards: int) -> None:
 
 
 def test_a_file_is_read_as_it_was_written(tmp_path: Path) -> None:
-    """The map survives the file, whole."""
+    """Saving and loading a map preserves it exactly, and leaves no other file."""
     cluster_map = mapfile.make(_nodes(3), 8)
     mapfile.save(tmp_path / "map.json", cluster_map)
     assert mapfile.load(tmp_path / "map.json") == cluster_map
     assert [path.name for path in tmp_path.iterdir()] == ["map.json"]
 
 
-def test_two_clusters_are_told_apart() -> None:
-    """Each map has a cluster id of its own."""
+def test_each_cluster_has_its_own_id() -> None:
+    """Each new map gets a different cluster ID."""
     assert mapfile.make(_nodes(1), 1).cluster_id != mapfile.make(_nodes(1), 1).cluster_id
 
 
@@ -118,22 +118,22 @@ def _no_shards(told: cluster_pb2.ClusterMap) -> None:
         (_no_epoch, "its epoch is 0"),
         (_no_cluster, "no cluster_id"),
         (_other_slots, "1024 slots, not 16384"),
-        (_gap, "its slots do not go on at"),
-        (_overlap, "its slots do not go on at"),
+        (_gap, "its slot ranges are not contiguous"),
+        (_overlap, "its slot ranges are not contiguous"),
         (_short, "its slots end at"),
-        (_unknown_shard, "are in no shard"),
+        (_unknown_shard, "belong to an unknown shard"),
         (_no_replicas, "shard 1 has no replicas"),
-        (_unknown_node, "on node 1, unknown"),
-        (_twice_on_a_node, "two replicas of shard 1 are on one node"),
-        (_foreign_replica, "is not of node"),
+        (_unknown_node, "on the unknown node 1"),
+        (_twice_on_a_node, "two replicas of shard 1 are on the same node"),
+        (_foreign_replica, "does not belong to node"),
         (_same_address, "the same address"),
         (_bad_address, "must be HOST:PORT"),
-        (_unsorted_nodes, "ascending order"),
-        (_no_shards, "its shards are not numbered"),
+        (_unsorted_nodes, "its node numbers must be positive, unique and ascending"),
+        (_no_shards, "its shard numbers must be unique and ascending"),
     ],
 )
-def test_a_bad_map_is_refused(tmp_path: Path, change: Change, told: str) -> None:
-    """Whatever would lose an account's way is found when the map is loaded."""
+def test_an_invalid_map_is_rejected(tmp_path: Path, change: Change, told: str) -> None:
+    """Any defect that would make an account unroutable is detected when the map is loaded."""
     cluster_map = mapfile.make(_nodes(3), 4)
     change(cluster_map)
     path = tmp_path / "map.json"
@@ -145,15 +145,15 @@ def test_a_bad_map_is_refused(tmp_path: Path, change: Change, told: str) -> None
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"epoch": "x"}', '{"unknown": 1}'])
-def test_a_file_that_is_no_map(tmp_path: Path, text: str) -> None:
-    """It is refused by name."""
+def test_a_file_that_is_not_a_map(tmp_path: Path, text: str) -> None:
+    """A file that is not a cluster map is rejected with its name."""
     (tmp_path / "map.json").write_text(text)
     with pytest.raises(MapFileError, match=r"map\.json is not valid"):
         mapfile.load(tmp_path / "map.json")
 
 
 def test_no_file(tmp_path: Path) -> None:
-    """It is refused by name."""
+    """A missing map file is reported as unreadable."""
     with pytest.raises(MapFileError, match="cannot read the cluster map"):
         mapfile.load(tmp_path / "map.json")
 
@@ -178,15 +178,15 @@ def test_the_view_of_a_node() -> None:
         assert view.shard_of_slot(part.last_slot) == part.shard
 
 
-def test_a_node_that_the_map_does_not_know() -> None:
-    """It must not start."""
+def test_a_node_that_is_not_in_the_map() -> None:
+    """A node that is not in the cluster map cannot start."""
     with pytest.raises(MapFileError, match="no node 9"):
         ClusterMaps(mapfile.make(_nodes(3), 1), 9)
 
 
-def test_every_flipped_bit_of_a_nodes_copy_is_seen(tmp_path: Path) -> None:
-    """Also one in an address, which would be as good JSON as before; and the copy is the JSON that
-    an older release reads.
+def test_every_flipped_bit_of_a_saved_map_is_detected(tmp_path: Path) -> None:
+    """Any flipped bit in a saved map is detected, and the file is still plain JSON for older
+    releases.
     """
     path = tmp_path / "copy.json"
     written = mapfile.make(_nodes(3), 2)
@@ -200,17 +200,17 @@ def test_every_flipped_bit_of_a_nodes_copy_is_seen(tmp_path: Path) -> None:
                 mapfile.load(path, sealed=True)
 
 
-def test_a_copy_of_an_older_release_is_taken_as_it_is(tmp_path: Path) -> None:
-    """It has no checksum."""
+def test_a_saved_map_of_an_older_release_is_accepted(tmp_path: Path) -> None:
+    """A saved map without a checksum, as older releases wrote it, is accepted."""
     path = tmp_path / "copy.json"
     written = mapfile.make(_nodes(3), 2)
     mapfile.save(path, written)
     assert mapfile.load(path, sealed=True) == written
 
 
-def test_a_copy_of_0_3_0_has_its_checksum_behind_it(tmp_path: Path) -> None:
-    """In blanks and tabs. It counts, also where another checksum lies beside it; and a copy that is
-    written then is one that 0.3.0 reads: JSON, and nothing behind it.
+def test_a_saved_map_of_0_3_0_has_a_trailing_checksum(tmp_path: Path) -> None:
+    """The whitespace checksum of 0.3.0 takes precedence, and the next save writes plain JSON
+    again.
     """
     path = tmp_path / "copy.json"
     written = mapfile.make(_nodes(3), 2)
@@ -233,7 +233,9 @@ def test_a_copy_of_0_3_0_has_its_checksum_behind_it(tmp_path: Path) -> None:
 def test_a_crash_between_the_checksum_and_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Leaves the copy that was there, and it counts; once more, too."""
+    """A crash between writing the checksum and the map leaves the old map valid, even if
+    repeated.
+    """
     path = tmp_path / "copy.json"
     written = mapfile.make(_nodes(3), 2)
     mapfile.save(path, written, sealed=True)
@@ -252,9 +254,9 @@ def test_a_crash_between_the_checksum_and_the_copy(
         assert mapfile.load(path, sealed=True) == written
 
 
-def test_a_node_goes_on_without_a_damaged_copy(tmp_path: Path) -> None:
-    """It begins with the file that the cluster began with, and knows of no replica that it is new;
-    the next map that it adopts is a whole copy again.
+def test_a_node_starts_despite_a_damaged_saved_map(tmp_path: Path) -> None:
+    """With a damaged saved map, a node uses the initial map, treats no replica as new, and later
+    saves an intact copy.
     """
     first, copy = tmp_path / "map.json", tmp_path / FILE_NAME
     mapfile.save(first, mapfile.make(_nodes(3), 2))

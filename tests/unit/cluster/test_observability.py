@@ -1,4 +1,4 @@
-"""Metrics are what the dashboard, the alerts and their pages take them for."""
+"""Tests that the exported metrics match the dashboard, the alerts and their documentation."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ from three_nodes import Nodes, all_up, until
 ROOT = Path(__file__).parents[3]
 DEPLOY = ROOT / "deploy/observability"
 ALERTS = (DEPLOY / "alerts.yml").read_text("utf-8")
-# What a label may be: each has a bound (docs/metrics.md). `le` is of histograms.
+# The allowed label names. Each has a bounded set of values (docs/metrics.md); `le` belongs to
+# histograms.
 LABELS = {"door", "command", "method", "item", "level", "code", "reason"} | {
     "shard",
     "node",
@@ -36,25 +37,25 @@ FOREIGN = {"process_resident_memory_bytes"}
 
 
 def names_in(text: str) -> set[str]:
-    """Every metric that a query names."""
+    """Return the names of all metrics that a query refers to."""
     return set(re.findall(r"\b(?:mailraft|process)_[a-z0-9_]+", text))
 
 
 def test_queries_name_only_metrics_that_exist() -> None:
-    """Of the dashboard and of the alerts."""
+    """The dashboard and the alerts refer only to metrics that exist."""
     expressions = "\n".join(line for line in ALERTS.splitlines() if "summary:" not in line)
     assert len(names_in(expressions)) > 10
     for text in (*dashboard.queries(), expressions):
         assert names_in(text) - metrics_page.names() - FOREIGN == set(), text
 
 
-def test_a_wrong_name_is_seen() -> None:
-    """What the test above relies on."""
+def test_an_unknown_metric_name_is_detected() -> None:
+    """A misspelled metric name is detected, which shows that the check of the queries works."""
     assert names_in("rate(mailraft_flush_secs_count[1m])") - metrics_page.names()
 
 
-def test_names_keep_to_the_conventions() -> None:
-    """Base units, a unit or `total` last where there is one, labels with a bound."""
+def test_names_follow_the_conventions() -> None:
+    """Metrics use base units, only counters end in `total`, and all labels are bounded."""
     for registry in metrics_page.chapters():
         for name, kind, labels, meaning in metrics_page.table(registry):
             assert not re.search(r"_(ms|millis|kib|mib|percent)\b", name), name
@@ -63,8 +64,8 @@ def test_names_keep_to_the_conventions() -> None:
             assert meaning.endswith("."), name
 
 
-def test_every_alert_has_its_page() -> None:
-    """Under its own name, with what it means and what to do."""
+def test_every_alert_is_documented() -> None:
+    """Every alert has a section in docs/observability.md with its meaning, diagnosis and remedy."""
     page = (ROOT / "docs/observability.md").read_text("utf-8")
     alerts = re.findall(r"- alert: (\w+)", ALERTS)
     assert len(alerts) == len(set(alerts)) > 10
@@ -97,19 +98,19 @@ def test_promtool(arguments: tuple[str, ...]) -> None:
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """All three are up, and one leads."""
+    """Yield three running nodes with a leader."""
     async with all_up(tmp_path) as found:
         yield found
 
 
 def read(registry: CollectorRegistry) -> Scrape:
-    """As Prometheus would."""
+    """Scrape a registry through the text format, as Prometheus would."""
     return Scrape(1.0, parse(generate_latest(registry).decode()))
 
 
-async def test_what_a_node_and_a_router_tell(nodes: Nodes) -> None:
-    """Calls by method and level, errors, waits, the shard, the disk; nothing that is not on the
-    page.
+async def test_the_metrics_of_a_node_and_a_router(nodes: Nodes) -> None:
+    """Nodes, routers and clients export calls, errors, waits and storage metrics, all of them
+    documented.
     """
     routing, calling = CollectorRegistry(), CollectorRegistry()
     router = await service.serve(nodes.map, Insecure(), "127.0.0.1:0", registry=routing)
@@ -144,7 +145,7 @@ async def test_what_a_node_and_a_router_tell(nodes: Nodes) -> None:
     }
     assert leader.total("mailraft_shard_log_bytes", shard="1") > 0
     assert leader.total("mailraft_disk_free_bytes") > 0
-    assert leader.total("mailraft_rpc_streams_open") >= 4  # two from each peer
+    assert leader.total("mailraft_rpc_streams_open") >= 4  # Two from each peer.
     for told in (leader, at_router, at_client):
         made = {name for name in told.samples if not name.endswith("_created")}
         assert made <= metrics_page.names()
@@ -152,8 +153,10 @@ async def test_what_a_node_and_a_router_tell(nodes: Nodes) -> None:
             assert {label for labels in series for label, _ in labels} <= LABELS
 
 
-async def test_parts_have_codes_of_their_own(nodes: Nodes) -> None:
-    """A call that is answered OK may hold refusals: of a recipient, of a read in a batch."""
+async def test_batch_items_have_their_own_status_codes(nodes: Nodes) -> None:
+    """Each recipient and each read in a batch is counted with its own code, even if the call
+    succeeds.
+    """
     leader = nodes.leader
     async with AsyncClient(nodes.map.nodes[leader - 1].address, insecure=True) as mail:
         await mail.create_account("alice")
@@ -170,8 +173,8 @@ async def test_parts_have_codes_of_their_own(nodes: Nodes) -> None:
     assert told.total(item, item="get_account", level="linearizable", code="NOT_FOUND") == 1
 
 
-async def test_a_made_up_call_makes_no_series(nodes: Nodes) -> None:
-    """Names that strangers make up are no labels, nor are levels that there are not."""
+async def test_an_unknown_method_creates_no_series(nodes: Nodes) -> None:
+    """Unknown method names and consistency levels from a caller never become label values."""
     address = nodes.map.nodes[0].address
     async with grpc.aio.insecure_channel(address) as channel:
         for path in ("/mailraft.v1.MessageService/MadeUp", "/made.Up/Call"):
@@ -184,7 +187,7 @@ async def test_a_made_up_call_makes_no_series(nodes: Nodes) -> None:
             with pytest.raises(grpc.aio.AioRpcError):
                 # GetAccountRequest{account_id: "a", read_options: {consistency: number}}
                 await call(b"\x0a\x01a\x12\x02\x08" + bytes((number,)))
-    # A call is counted when its handler ends, which is after its caller has the answer.
+    # A call is counted when its handler ends, which is after the caller has received the response.
     registry, name = nodes.registries[1], "mailraft_rpc_seconds_count"
     await until(lambda: read(registry).total(name, level="unknown") == 2)
     told = read(registry)
@@ -193,13 +196,15 @@ async def test_a_made_up_call_makes_no_series(nodes: Nodes) -> None:
     assert not {"77", "78"} & told.by(name, "level").keys()
 
 
-def test_two_readings() -> None:
-    """Rates and quantiles are of the time between; a restart is no negative rate."""
+def test_rates_and_quantiles_between_two_scrapes() -> None:
+    """Rates and quantiles cover the time between two scrapes, and a restart yields no negative
+    rate.
+    """
     one = 'x_total{a="1"} 5\nx_total{a="2"} 5\nt_bucket{le="0.1"} 0\nt_bucket{le="+Inf"} 0\n'
     two = 'x_total{a="1"} 9\nx_total{a="2"} 11\nt_bucket{le="0.1"} 9\nt_bucket{le="+Inf"} 10\n'
     between = Between(Scrape(10.0, parse(one)), Scrape(12.0, parse(two)))
     assert between.rate("x_total") == 5.0
     assert between.quantile_s("t", 0.5) == 0.1
-    assert between.quantile_s("t", 0.99) == 0.1  # past the last end there is none to tell
+    assert between.quantile_s("t", 0.99) == 0.1  # The highest finite bucket bound is used.
     assert Between(between.after, Scrape(13.0, between.before.samples)).rate("x_total") == 0
     assert not Between(Scrape(), between.after).known

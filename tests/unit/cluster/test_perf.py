@@ -1,4 +1,4 @@
-"""mailraft check perf: what it says of figures, and that it leaves nothing behind."""
+"""Tests of how `mailraft check perf` evaluates measurements, and that it cleans up."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from mailraft.wire.credentials import Insecure
 from three_nodes import Nodes, all_up
 
 
-def test_each_figure_is_judged_by_what_is_expected() -> None:
-    """A slow tail is slow, too; a node that does not answer is no good figure."""
+def test_each_measurement_is_compared_with_its_threshold() -> None:
+    """A slow median, a slow tail, a failure or an unreachable node each count as slow."""
     assert perf.of_sync("n1", [1_000] * 100).good
     assert not perf.of_sync("n1", [11_000] * 100).good
     assert not perf.of_sync("n1", [1_000] * 95 + [60_000] * 5).good
@@ -36,8 +36,10 @@ def test_each_figure_is_judged_by_what_is_expected() -> None:
     )
 
 
-def test_a_folder_alone_needs_no_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The exit status says whether its disk is fast enough; nothing is left in it."""
+def test_checking_a_directory_needs_no_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With --folder, the exit status reports the disk's speed, and no file is left behind."""
     monkeypatch.setattr(perf, "FOLDER_ROUNDS", 3)
     told = CliRunner().invoke(app, ["check", "perf", "--folder", str(tmp_path), "-o", "json"])
     document = json.loads(told.stdout)
@@ -54,16 +56,16 @@ def test_a_folder_alone_needs_no_cluster(tmp_path: Path, monkeypatch: pytest.Mon
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """Three nodes, one leads."""
+    """Yield three running nodes with a leader."""
     async with all_up(tmp_path) as found:
         yield found
 
 
 @pytest.mark.timeout(90)
-async def test_a_cluster_is_looked_at_and_left_as_it_was(
+async def test_a_cluster_is_measured_and_left_unchanged(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every disk, every pair of nodes, and deliveries to an account that is gone afterwards."""
+    """The check measures every disk and node pair, and deletes the account that it delivered to."""
     monkeypatch.setattr(perf, "ROUNDS", 3)
     found = await perf.check_nodes(nodes.map, Insecure())
     names = {each.what for each in found}

@@ -1,4 +1,6 @@
-"""Local clusters of several processes, as of two test runs on one machine, keep off each other."""
+"""Tests that the local clusters of different processes, such as two test runs, never share
+ports.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ sys.stdin.read()
 
 
 def test_no_two_processes_choose_the_same_ports() -> None:
-    """Not even by the same chance; nobody listens at any of them yet."""
+    """Processes get disjoint ports even with the same random seed and before any port is bound."""
     found: list[bytes] = []
     with ExitStack() as running:
         for _ in range(3):
@@ -34,14 +36,14 @@ def test_no_two_processes_choose_the_same_ports() -> None:
     assert len(set(found)) == len(found) == 60
 
 
-def test_the_port_of_a_node_that_is_down_is_not_given_soon() -> None:
-    """To another cluster of this process."""
+def test_the_port_of_a_stopped_node_is_not_reused_soon() -> None:
+    """A port that was just allocated is not given to another cluster of the same process soon."""
     down = ports.choose(8)
     for _ in range(10):
         assert not set(down) & set(ports.choose(8))
 
 
 def test_wanted_ports_come_first() -> None:
-    """Those that are taken, or said to be, are replaced."""
+    """Requested ports are used first, unless they are in use or excluded."""
     free, taken, *_ = ports.choose(2)
     assert ports.choose(2, wanted=[free, taken], taken=[taken])[0] == free

@@ -13,14 +13,14 @@ from mailraft.wire.credentials import Credentials, Insecure, InsecureAddressErro
 
 
 class _Process:
-    """Ready or not, with its second port."""
+    """A fake process with a probe server and adjustable readiness checks."""
 
     def __init__(self) -> None:
-        self.checks = {"serving": "it starts", "disk": ""}
+        self.checks = {"serving": "starting", "disk": ""}
         self.probes = Probes(lambda: self.checks)
 
     async def ask(self, request: bytes) -> tuple[str, bytes]:
-        """Status line and body of one request."""
+        """Send a raw request and return the status line and the body of the response."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.probes.port)
         try:
             writer.write(request)
@@ -31,27 +31,25 @@ class _Process:
         return head.partition(b"\r\n")[0].decode(), body
 
     async def get(self, path: str) -> tuple[str, bytes]:
-        """As a scraper asks."""
+        """Send a GET request as a scraper would."""
         return await self.ask(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
 
 
 @pytest.fixture
 async def process() -> AsyncIterator[_Process]:
-    """A process whose second port is open."""
+    """Yield a fake process whose probe server is listening."""
     process = _Process()
     await process.probes.start("127.0.0.1:0", Insecure())
     yield process
     await process.probes.stop()
 
 
-async def test_ready_follows_the_process(process: _Process) -> None:
-    """/readyz says whether calls are served, and with verbose why not; /livez only that somebody is
-    there.
-    """
+async def test_readiness_follows_the_checks(process: _Process) -> None:
+    """/readyz reflects the checks and lists them with ?verbose, while /livez always succeeds."""
     unready = "HTTP/1.1 503 Service Unavailable"
     assert await process.get("/livez") == ("HTTP/1.1 200 OK", b"alive\n")
     assert await process.get("/readyz") == (unready, b"not ready\n")
-    told = b"serving: it starts\ndisk: ok\nnot ready\n"
+    told = b"serving: starting\ndisk: ok\nnot ready\n"
     assert await process.get("/readyz?verbose") == (unready, told)
     process.checks["serving"] = ""
     assert await process.get("/readyz") == ("HTTP/1.1 200 OK", b"ready\n")
@@ -60,14 +58,14 @@ async def test_ready_follows_the_process(process: _Process) -> None:
 
 
 async def test_metrics(process: _Process) -> None:
-    """/metrics is what Prometheus reads."""
+    """/metrics serves the Prometheus text format."""
     status, body = await process.get("/metrics")
     assert status == "HTTP/1.1 200 OK"
     assert b"# TYPE process_cpu_seconds_total counter" in body
 
 
-async def test_anything_else(process: _Process) -> None:
-    """Other paths and methods are refused, and what is no HTTP gets no answer."""
+async def test_other_requests_are_rejected(process: _Process) -> None:
+    """Other paths and methods are rejected, and input that is not HTTP gets no response."""
     assert (await process.get("/"))[0] == "HTTP/1.1 404 Not Found"
     assert (await process.ask(b"POST /metrics HTTP/1.1\r\n\r\n"))[0].startswith("HTTP/1.1 405")
     assert await process.ask(b"hello") == ("", b"")
@@ -75,10 +73,12 @@ async def test_anything_else(process: _Process) -> None:
     assert (await process.get("/livez"))[0] == "HTTP/1.1 200 OK"
 
 
-async def test_beyond_loopback_only_the_cluster_is_answered(
+async def test_a_non_loopback_address_requires_a_cluster_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Over TLS, by certificates as they are at each connection; never in plain text."""
+    """A non-loopback address requires mutual TLS, using the certificate files current at connection
+    time.
+    """
     monkeypatch.setattr(probes, "is_loopback", lambda _: False)
     with pytest.raises(InsecureAddressError):
         await Probes(dict).start("127.0.0.1:0", Insecure())
@@ -102,7 +102,8 @@ async def test_beyond_loopback_only_the_cluster_is_answered(
     assert (await get(tls(ours, "auditor"))).endswith(b"alive\n")
     nobody = ssl.create_default_context(cafile=str(ours / "ca.pem"))
     for stranger in (None, nobody):
-        with pytest.raises((OSError, AssertionError)):  # a reset, or an end without a word
+        # The server resets or silently closes the connection.
+        with pytest.raises((OSError, AssertionError)):
             assert await get(stranger)
     foreign = tls(tmp_path / "foreign", "auditor")
     foreign.load_verify_locations(ours / "ca.pem")

@@ -1,4 +1,4 @@
-"""Sizes, durations and times as people type them."""
+"""Tests of parsing sizes, durations and times in CLI arguments."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ from mailraft.cluster.cli.quantities import duration, size_bytes, time_ms
     ],
 )
 def test_sizes(text: str, size: int) -> None:
-    """Bytes, or with a unit in any case."""
+    """A size is a number of bytes, optionally with a case-insensitive unit."""
     assert size_bytes(text) == size
 
 
 @pytest.mark.parametrize("text", ["", "-1", "5 G", "5iB", "1.5G", "much"])
-def test_what_is_no_size(text: str) -> None:
-    """It is a usage error."""
-    with pytest.raises(typer.BadParameter, match="is no size"):
+def test_an_invalid_size(text: str) -> None:
+    """An invalid size is a usage error."""
+    with pytest.raises(typer.BadParameter, match="is not a size"):
         size_bytes(text)
 
 
 def test_durations() -> None:
-    """With their units, since a number alone may be anything."""
+    """A nonzero duration requires a unit, because a bare number would be ambiguous."""
     assert (duration("0"), duration("90s"), duration("2w")) == (0, 90_000, 1_209_600_000)
-    with pytest.raises(typer.BadParameter, match="a time with its unit is needed"):
+    with pytest.raises(typer.BadParameter, match="expected a duration with a unit"):
         duration("30")
 
 
 def test_times() -> None:
-    """A date, a time with or without a zone, or how long ago."""
+    """A time is a date, an ISO 8601 time with or without a zone, or an age."""
     assert time_ms("2026-01-01") == time_ms("2026-01-01T01:00:00+01:00") == 1_767_225_600_000
     assert abs(time.time() * 1000 - time_ms("2h") - 7_200_000) < 60_000
-    with pytest.raises(typer.BadParameter, match="is no time"):
+    with pytest.raises(typer.BadParameter, match="is not a time"):
         time_ms("soon")

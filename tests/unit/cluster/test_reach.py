@@ -1,4 +1,4 @@
-"""A command that cannot talk to its server says why, at once and in one line."""
+"""Tests that a command which cannot reach its server explains why, promptly and in one line."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module")
 def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Those of the cluster, and in others/ those of another."""
+    """Return a certificate directory, with the certificates of another cluster in others/."""
     folder = tmp_path_factory.mktemp("certs")
     authority.ensure(folder, authority.names_of([1]))
     authority.ensure(folder / "others", authority.names_of([1]))
@@ -44,24 +44,24 @@ def _served(identity: AnyCredentials) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def secure(certs: Path) -> Iterator[str]:
-    """The address of a server with TLS."""
+    """Yield the address of a server that uses TLS."""
     yield from _served(Credentials(certs, "node-1"))
 
 
 @pytest.fixture(scope="module")
 def plain() -> Iterator[str]:
-    """The address of one without."""
+    """Yield the address of a server that does not use TLS."""
     yield from _served(Insecure())
 
 
-def test_a_server_that_answers(certs: Path, secure: str, plain: str) -> None:
-    """Nothing is said."""
+def test_a_reachable_server(certs: Path, secure: str, plain: str) -> None:
+    """The check passes for a reachable server, with or without TLS."""
     reach.check(secure, Credentials(certs, "client"))
     reach.check(plain, Insecure())
 
 
 def test_certificates_of_another_cluster(certs: Path, secure: str) -> None:
-    """They are told to be that, with the status for unavailable."""
+    """Certificates of another cluster are reported as such, with exit status 3."""
     options = ("--server", secure, "--certs", str(certs / "others"))
     for command in (("cluster", "status"), ("account", "show", "alice")):
         told = CliRunner().invoke(app, [*command, *options])
@@ -71,15 +71,15 @@ def test_certificates_of_another_cluster(certs: Path, secure: str) -> None:
 
 
 def test_a_wrong_port(certs: Path) -> None:
-    """The address is named."""
+    """The error for a closed port names the address."""
     address = f"127.0.0.1:{ports.choose(1)[0]}"
     for identity in (Insecure(), Credentials(certs, "client")):
-        with pytest.raises(UnreachableError, match=f"nobody listens at {address}"):
+        with pytest.raises(UnreachableError, match=f"connection to {address} refused"):
             reach.check(address, identity)
 
 
 def test_tls_and_plain_text(certs: Path, secure: str, plain: str) -> None:
-    """Who speaks the one to the other is told so."""
+    """Using plain text with a TLS server, or TLS with a plain text server, is reported as such."""
     with pytest.raises(UnreachableError, match="no mailraft server responds without TLS"):
         reach.check(secure, Insecure())
     with pytest.raises(UnreachableError, match="no mailraft server responds with TLS"):
@@ -87,15 +87,17 @@ def test_tls_and_plain_text(certs: Path, secure: str, plain: str) -> None:
 
 
 def test_a_key_of_another_certificate(certs: Path, secure: str, tmp_path: Path) -> None:
-    """The files are named."""
+    """A key that does not match its certificate is reported with the file names."""
     for name, source in (("ca.pem", "ca.pem"), ("x.pem", "client.pem"), ("x.key", "admin.key")):
         (tmp_path / name).write_bytes((certs / source).read_bytes())
     with pytest.raises(CertificateError, match=r"cannot load .*x\.pem, its key or "):
         reach.check(secure, Credentials(tmp_path, "x"))
 
 
-async def test_the_status_is_not_for_services(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A healthy cluster is not DEGRADED because a caller may not ask how it is."""
+async def test_a_permission_error_is_not_reported_as_degraded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """If the caller may not read the status, that error is raised instead of reporting DEGRADED."""
 
     async def refuse(_: Operator) -> None:
         raise errors.MethodNotAllowedError

@@ -18,7 +18,9 @@ def _written(folder: Path, **changes: object) -> Path:
 
 
 def test_a_file_is_read(tmp_path: Path) -> None:
-    """Paths in a file are relative to the file, and what it does not say has its default."""
+    """Paths in a settings file are relative to that file, and omitted settings have their
+    defaults.
+    """
     loaded = settings.load(NodeSettings, _written(tmp_path))
     assert loaded.node == 1
     assert loaded.data_dir == tmp_path / "data"
@@ -29,15 +31,15 @@ def test_a_file_is_read(tmp_path: Path) -> None:
 def test_the_environment_overrides_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """MAILRAFT_NAME counts for more than the file."""
+    """A MAILRAFT_* environment variable takes precedence over the file."""
     monkeypatch.setenv("MAILRAFT_LISTEN_ADDRESS", "127.0.0.1:9")
     monkeypatch.setenv("MAILRAFT_LOG_LEVEL", "debug")
     loaded = settings.load(NodeSettings, _written(tmp_path))
     assert (loaded.listen_address, loaded.log_level) == ("127.0.0.1:9", "debug")
 
 
-def test_the_environment_alone_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A container needs no file."""
+def test_settings_can_come_only_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All settings can come from the environment, so a container needs no file."""
     monkeypatch.setenv("MAILRAFT_LISTEN_ADDRESS", "127.0.0.1:9")
     monkeypatch.setenv("MAILRAFT_MAP_FILE", "m")
     monkeypatch.setenv("MAILRAFT_INSECURE", "true")
@@ -54,14 +56,14 @@ def test_the_environment_alone_is_enough(monkeypatch: pytest.MonkeyPatch) -> Non
         ({"node": 0}, "bad setting node in {}: "),
         ({"node": "two"}, "bad setting node in {}: "),
         ({"log_level": "loud"}, "bad setting log_level in {}: "),
-        ({"data_dri": "x"}, "bad setting data_dri in {}: there is no such setting"),
-        ({"insecure": False}, "bad setting certs_folder in {}: needed unless insecure"),
-        ({"listen_address": "10.0.0.1:7"}, "bad setting insecure in {}: only allowed while"),
+        ({"data_dri": "x"}, "bad setting data_dri in {}: unknown setting"),
+        ({"insecure": False}, "bad setting certs_folder in {}: required unless insecure"),
+        ({"listen_address": "10.0.0.1:7"}, "bad setting insecure in {}: allowed only if"),
         ({"block_cache_bytes": 5}, "bad setting block_cache_bytes in {}: "),
     ],
 )
 def test_a_bad_setting_is_named(tmp_path: Path, changes: dict[str, object], told: str) -> None:
-    """One line says which setting, in which file, and what is wrong with it."""
+    """The error is one line that names the setting, the file and the problem."""
     path = _written(tmp_path, **changes)
     with pytest.raises(SettingsError) as caught:
         settings.load(NodeSettings, path)
@@ -71,23 +73,23 @@ def test_a_bad_setting_is_named(tmp_path: Path, changes: dict[str, object], told
 
 
 @pytest.mark.parametrize(
-    ("content", "what"), [(b"node = ", "is not TOML"), (b"\xff\xfe", "is not UTF-8")]
+    ("content", "what"), [(b"node = ", "is not valid TOML"), (b"\xff\xfe", "is not UTF-8")]
 )
-def test_a_file_that_is_no_toml(tmp_path: Path, content: bytes, what: str) -> None:
-    """It is refused by name."""
+def test_a_file_that_is_not_toml(tmp_path: Path, content: bytes, what: str) -> None:
+    """A settings file that is not valid TOML or UTF-8 is rejected with its name."""
     path = tmp_path / "node.toml"
     path.write_bytes(content)
     with pytest.raises(SettingsError, match=rf"node\.toml {what}"):
         settings.load(NodeSettings, path)
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
-    """It is refused by name."""
+def test_a_missing_file(tmp_path: Path) -> None:
+    """A missing settings file is reported with its name."""
     with pytest.raises(SettingsError, match=r"cannot read .*nothing\.toml: No such file"):
         settings.load(NodeSettings, tmp_path / "nothing.toml")
 
 
-def test_what_is_dumped_is_loaded(tmp_path: Path) -> None:
+def test_dumped_settings_can_be_loaded(tmp_path: Path) -> None:
     """Quotes, backslashes, control characters and non-ASCII in paths survive the file."""
     odd = 'a "quoted" \\ path\twith é'
     path = _written(tmp_path, data_dir=odd)
@@ -107,6 +109,8 @@ def test_what_is_dumped_is_loaded(tmp_path: Path) -> None:
         ("localhost.example.org:1", False),
     ],
 )
-def test_what_is_loopback(address: str, loopback: bool) -> None:
-    """Plain text may only go where nobody else can listen."""
+def test_loopback_addresses(address: str, loopback: bool) -> None:
+    """Only addresses that other machines cannot reach count as loopback and may be used without
+    TLS.
+    """
     assert is_loopback(address) is loopback

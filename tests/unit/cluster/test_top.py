@@ -1,4 +1,4 @@
-"""mailraft top, with a cluster that says what the test wants."""
+"""Tests of `mailraft top` with a simulated cluster status."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ AFTER = BEFORE.replace(" 100", " 150")
 
 
 def moment(*, down: int = 0) -> Moment:
-    """Of three nodes, one of them silent if it is told which."""
+    """Return a snapshot of three nodes, in which the node `down`, if given, is unreachable."""
     told = silent(seen(), down) if down else seen()
     load = Between(Scrape(1.0, parse(BEFORE)), Scrape(3.0, parse(AFTER)))
     return Moment(
@@ -49,15 +49,15 @@ def moment(*, down: int = 0) -> Moment:
 
 
 def screen(shown: Moment, columns: int = 80) -> str:
-    """What stands there, without colours."""
+    """Render a snapshot as plain text."""
     console = Console(width=columns, file=io.StringIO())
     console.print(drawn(shown))
     assert isinstance(console.file, io.StringIO)
     return console.file.getvalue()
 
 
-def test_all_well() -> None:
-    """Nodes with their load, shards, jobs; no alarms. It fits a terminal of 80 columns."""
+def test_a_healthy_cluster() -> None:
+    """A healthy cluster shows nodes, load, shards and jobs but no alarms, within 80 columns."""
     shown = screen(moment())
     assert shown.startswith(" OK   epoch=")
     (n1,) = [line for line in shown.splitlines() if line.startswith("│ n1")]
@@ -68,8 +68,8 @@ def test_all_well() -> None:
     assert "…" not in shown
 
 
-def test_a_silent_node() -> None:
-    """Shows in the first line, at the node, at its shards and as an alarm."""
+def test_an_unreachable_node() -> None:
+    """An unreachable node appears in the status line, the node table, the shards and the alarms."""
     shown = screen(moment(down=3))
     assert shown.startswith(" DEGRADED ")
     assert "SILENT" in shown
@@ -78,7 +78,7 @@ def test_a_silent_node() -> None:
 
 
 def test_as_json() -> None:
-    """All of it; what is not known is null."""
+    """The JSON output has the documented fields, with null for unknown load."""
     told = json.loads(json.dumps(top_view.described(moment())))
     page = (Path(__file__).parents[3] / "docs/json.md").read_text("utf-8")
     found = re.search(r"^## mailraft top$.*?^```json$(.*?)^```$", page, re.MULTILINE | re.DOTALL)
@@ -96,15 +96,15 @@ def test_as_json() -> None:
 
 @pytest.fixture
 async def metrics_port() -> AsyncIterator[str]:
-    """Of this process."""
+    """Yield the address of this process's metrics endpoint."""
     probes = Probes(dict)
     await probes.start("127.0.0.1:0", Insecure())
     yield f"127.0.0.1:{probes.port}"
     await probes.stop()
 
 
-async def test_it_reads_metrics_over_http(metrics_port: str) -> None:
-    """And takes a process that is not there for one that tells nothing."""
+async def test_metrics_are_scraped_over_http(metrics_port: str) -> None:
+    """Metrics are scraped over HTTP, and an unreachable process yields an empty scrape."""
     told = await scrape(metrics_port)
     cpu_s = REGISTRY.get_sample_value("process_cpu_seconds_total")
     assert cpu_s is not None
@@ -112,8 +112,8 @@ async def test_it_reads_metrics_over_http(metrics_port: str) -> None:
     assert (await scrape("127.0.0.1:1")).samples == {}
 
 
-async def test_a_page_without_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Is read no further than a limit."""
+async def test_an_endless_metrics_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An endless metrics page is read only up to the size limit, and yields an empty scrape."""
     monkeypatch.setattr("mailraft.cluster.ops.metrics.PAGE_BYTES_MAX", 1_000_000)
 
     async def flood(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -132,12 +132,12 @@ async def test_a_page_without_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
         server.close()
 
 
-def test_wrong_addresses_are_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In one line each."""
+def test_invalid_addresses_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An invalid --metrics address and a missing cluster are each reported as an error."""
     monkeypatch.chdir(tmp_path)
     server = ("--server", "127.0.0.1:1", "--insecure")
     told = CliRunner().invoke(app, ["top", "--once", *server, "--metrics", "n1"])
     assert told.exit_code == 2
-    assert "bad --metrics 'n1'" in told.stderr
+    assert "invalid --metrics 'n1'" in told.stderr
     told = CliRunner().invoke(app, ["top", "--once"])
-    assert "no cluster runs in .mailraft" in told.stderr
+    assert "no cluster is running in .mailraft" in told.stderr
