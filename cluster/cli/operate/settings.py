@@ -81,7 +81,7 @@ SETTINGS = (
     Setting("concurrent_moves", "maximum concurrent replica moves, 1 to 64", str, _number),
     Setting(
         "replace_after_ms",
-        "replace a node that is unreachable for this long; 0: never",
+        "downtime before a node is replaced; 0: never",
         _shown_duration,
         duration_ms,
     ),
@@ -103,7 +103,7 @@ SETTINGS = (
     ),
     Setting(
         "allow_accepted",
-        "whether writes may use the acknowledgement level accepted",
+        "whether writes may use the ack level accepted",
         _shown_flag,
         _flag,
     ),

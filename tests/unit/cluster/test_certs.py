@@ -1,3 +1,5 @@
+"""Tests of creating, renewing and verifying a cluster's certificates."""
+
 import base64
 import datetime as dt
 import socket

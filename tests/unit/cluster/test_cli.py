@@ -1,3 +1,5 @@
+"""Tests of the CLI that need no running cluster: help, errors, output and certificates."""
+
 import json
 import os
 import signal

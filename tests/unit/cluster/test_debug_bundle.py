@@ -100,7 +100,7 @@ def site(folder: Path) -> tuple[str, ...]:
         'map_file = "map.json"\ncerts_folder = "certs"\naudit_file = "node-1.audit.jsonl"\n'
     )
     log = folder / "node-1.log"
-    log.write_text(json.dumps({"event": "serves"}) + "\n" + json.dumps(SLOW) + "\nnot json\n")
+    log.write_text(json.dumps({"event": "serving"}) + "\n" + json.dumps(SLOW) + "\nnot json\n")
     (folder / "node-1.audit.jsonl").write_text('{"time": "t", "caller": "operator/ada"}\n')
     return ("--config", str(config), "--log", str(log), "--server", "127.0.0.1:1", "--insecure")
 

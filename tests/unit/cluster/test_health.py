@@ -104,7 +104,7 @@ async def test_a_router(nodes: Nodes) -> None:
 
 
 async def test_grpc_health_of_a_node_that_stops(nodes: Nodes) -> None:
-    """gRPC health watchers see NOT_SERVING before a stopping node ends their calls."""
+    """Watchers of gRPC health see NOT_SERVING before a stopping node ends their calls."""
     stopping = next(number for number in (1, 2, 3) if number != nodes.leader)
     address = nodes.map.nodes[stopping - 1].address
     async with grpc.aio.insecure_channel(address) as channel:

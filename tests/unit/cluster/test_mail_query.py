@@ -109,10 +109,11 @@ def test_mailboxes_by_name() -> None:
     assert found.all_of.filters[0].none_of.filters[0].in_mailbox_id == "F2"
 
 
-def test_a_relative_date() -> None:
+def test_a_relative_date(monkeypatch: pytest.MonkeyPatch) -> None:
     """The date 30d means thirty days before now."""
+    monkeypatch.setattr(time, "time", lambda: ms(2026, 1, 31) / 1000)
     [found] = parse(["before", "30d"]).conditions
-    assert abs(found.received.below_ms + 30 * DAY_MS - time.time() * 1000) < 60_000
+    assert found.received.below_ms == ms(2026, 1, 1)
 
 
 @pytest.mark.parametrize(

@@ -1,3 +1,5 @@
+"""Tests of creating, validating, saving and loading cluster map files."""
+
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,3 +1,5 @@
+"""Tests of the /metrics, /livez and /readyz endpoints of a process."""
+
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

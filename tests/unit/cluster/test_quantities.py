@@ -39,9 +39,10 @@ def test_durations() -> None:
         duration("30")
 
 
-def test_times() -> None:
+def test_times(monkeypatch: pytest.MonkeyPatch) -> None:
     """A time is a date, an ISO 8601 time with or without a zone, or an age."""
     assert time_ms("2026-01-01") == time_ms("2026-01-01T01:00:00+01:00") == 1_767_225_600_000
-    assert abs(time.time() * 1000 - time_ms("2h") - 7_200_000) < 60_000
+    monkeypatch.setattr(time, "time", lambda: 10_000.0)
+    assert time_ms("2h") == 10_000_000 - 7_200_000
     with pytest.raises(typer.BadParameter, match="is not a time"):
         time_ms("soon")

@@ -1,3 +1,5 @@
+"""Tests of loading process settings from a TOML file and the environment."""
+
 from pathlib import Path
 
 import pytest

@@ -72,7 +72,7 @@ def test_an_unreachable_node() -> None:
     """An unreachable node appears in the status line, the node table, the shards and the alarms."""
     shown = screen(moment(down=3))
     assert shown.startswith(" DEGRADED ")
-    assert "SILENT" in shown
+    assert "UNREACHABLE" in shown
     assert "under-replicated" in shown
     assert "node-silent/3" in shown
 
