@@ -24,6 +24,7 @@ from mailraft.node.common.interfaces import (
     EntryKind,
     Put,
 )
+from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine import keys
 from mailraft.node.engine.store import Store
 from mailraft.node.peers import digests as digest_exchange
@@ -257,11 +258,17 @@ async def test_a_node_runs_one_throttled_audit_at_a_time(
     monkeypatch.setattr(body_audit, "STEP_ROWS", 1)
     monkeypatch.setattr(body_audit, "ROWS_PER_S", 10)
     monkeypatch.setattr(body_audit, "SEND_S", 0.0)
-    loop = asyncio.get_running_loop()
+    throttled: list[tuple[int, int]] = []
+
+    class RecordingThrottle(Throttle):
+        async def spent(self, size_bytes: int, rows: int, rows_per_s: int) -> None:
+            throttled.append((rows, rows_per_s))
+            await super().spent(size_bytes, rows, rows_per_s)
+
+    monkeypatch.setattr(body_audit, "Throttle", RecordingThrottle)
     request = audit_service_pb2.AuditBodiesRequest(group=SHARD)
     async with open_channel(nodes.map.nodes[0].address, Insecure()) as channel:
         stub = audit_service_pb2_grpc.AuditServiceStub(channel)
-        began_s = loop.time()
         pages = aiter(stub.AuditBodies(request, timeout=20))
         first = await anext(pages)
         assert (first.stored, first.complete) == (1, False)
@@ -271,4 +278,5 @@ async def test_a_node_runs_one_throttled_audit_at_a_time(
         told = [page async for page in pages]
     assert told[-1].complete
     assert told[-1].stored == 5
-    assert loop.time() - began_s >= 0.9, "ten rows, ten a second"
+    assert sum(rows for rows, _ in throttled) >= 10
+    assert {rows_per_s for _, rows_per_s in throttled} == {10}
