@@ -299,9 +299,9 @@ async def test_a_slow_download_outlasts_every_deadline(
     message = SMALL + b"x" * (12 * MIB)
     await store.append("alice", [message])
     open_calls = []
-    download = bodies.Bodies.download
+    download = bodies.BodyCalls.download
 
-    async def tracked(self: bodies.Bodies, *args: Any, **options: Any) -> AsyncIterator[bytes]:
+    async def tracked(self: bodies.BodyCalls, *args: Any, **options: Any) -> AsyncIterator[bytes]:
         open_calls.append(1)
         async for chunk in download(self, *args, **options):
             yield chunk
@@ -313,7 +313,7 @@ async def test_a_slow_download_outlasts_every_deadline(
         waited_with_open_call.extend(open_calls)
         await flush(self)
 
-    monkeypatch.setattr(bodies.Bodies, "download", tracked)
+    monkeypatch.setattr(bodies.BodyCalls, "download", tracked)
     monkeypatch.setattr(Output, "flush", checked_flush)
     async with imap_gateway.gateway(node) as port, connected(port) as talk:
         await talk.ok("EXAMINE INBOX")
