@@ -219,7 +219,7 @@ def test_an_unknown_mailbox(shell: Shell) -> None:
 
 def test_json_is_as_documented(shell: Shell) -> None:
     """The JSON output has exactly the fields that docs/json.md documents, in the same order."""
-    page = (Path(__file__).parents[3] / "docs/json.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs/json.md").read_text("utf-8")
     shell.run("mailbox", "create", shell.account, "Work")
     for words in (("account", "list"), ("mailbox", "list"), ("mail", "list"), ("mail", "search")):
         command = " ".join(words)

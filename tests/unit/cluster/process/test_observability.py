@@ -21,7 +21,7 @@ from mailraft.router.server import service
 from mailraft.wire.credentials import Insecure
 from three_nodes import Nodes, all_up, until
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 DEPLOY = ROOT / "deploy/observability"
 ALERTS = (DEPLOY / "alerts.yml").read_text("utf-8")
 # The allowed label names. Each has a bounded set of values (docs/metrics.md); `le` belongs to

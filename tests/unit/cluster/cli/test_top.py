@@ -80,7 +80,7 @@ def test_an_unreachable_node() -> None:
 def test_as_json() -> None:
     """The JSON output has the documented fields, with null for unknown load."""
     told = json.loads(json.dumps(top_view.described(moment())))
-    page = (Path(__file__).parents[3] / "docs/json.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs/json.md").read_text("utf-8")
     found = re.search(r"^## mailraft top$.*?^```json$(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert found is not None
     documented = json.loads(found[1])
