@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import OrderedDict
 from collections.abc import AsyncIterator, Hashable, Iterator
 from typing import Final, NamedTuple, Protocol
+
+from cachetools import LRUCache
 
 from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.message.content import READ_AHEAD_BYTES, Content, find_part
@@ -48,18 +49,14 @@ class CheckpointCache:
     """
 
     def __init__(self) -> None:
-        self._parts: OrderedDict[Hashable, list[_Checkpoint]] = OrderedDict()
+        self._parts = LRUCache[Hashable, list[_Checkpoint]](_CACHED_PARTS_MAX)
 
     def get(self, key: Hashable) -> list[_Checkpoint]:
         """Return the checkpoint list of a MIME part, creating it if necessary.
 
         Readers append to it.
         """
-        checkpoints = self._parts.setdefault(key, [_Checkpoint()])
-        self._parts.move_to_end(key)
-        if len(self._parts) > _CACHED_PARTS_MAX:
-            self._parts.popitem(last=False)
-        return checkpoints
+        return self._parts.setdefault(key, [_Checkpoint()])
 
 
 async def open_section(

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from contextlib import suppress
+
+from cachetools import LRUCache
 
 from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.node.mailstore.queries import queries
@@ -101,24 +103,14 @@ def _serialized(raw: ChunkedBytes) -> bytes:
 
 
 class _Cache:
-    """The last used, up to a number of bytes."""
+    """An LRU cache of serialized structures that is limited by their total size."""
 
     def __init__(self, max_bytes: int) -> None:
-        self._left_bytes = max_bytes
-        self._entries: OrderedDict[_Key, bytes] = OrderedDict()
+        self._entries = LRUCache[_Key, bytes](max_bytes, lambda value: len(value) + _ENTRY_BYTES)
 
     def get(self, key: _Key) -> bytes | None:
-        found = self._entries.get(key)
-        if found is not None:
-            self._entries.move_to_end(key)
-        return found
+        return self._entries.get(key)
 
     def put(self, key: _Key, value: bytes) -> None:
-        before = self._entries.pop(key, None)
-        if before is not None:
-            self._left_bytes += len(before) + _ENTRY_BYTES
-        self._entries[key] = value
-        self._left_bytes -= len(value) + _ENTRY_BYTES
-        while self._left_bytes < 0 and self._entries:
-            _, oldest = self._entries.popitem(last=False)
-            self._left_bytes += len(oldest) + _ENTRY_BYTES
+        with suppress(ValueError):  # The value is larger than the whole cache.
+            self._entries[key] = value

@@ -177,7 +177,7 @@ async def test_other_peoples_mail_is_not_mixed_in(tmp_path: Path) -> None:
             await client.append(account, [new(account)])
         await export(client, tmp_path / "out", Format.MBOX)
         before = tree(tmp_path / "out")
-        with pytest.raises(SettingsError, match=f"has the mail of account '{ALICE}'"):
+        with pytest.raises(SettingsError, match=f"contains the mail of account '{ALICE}'"):
             await export(client, tmp_path / "out", Format.MBOX, BOB)
         for format_ in set(Format) - {Format.MBOX}:
             with pytest.raises(SettingsError, match="another format"):
@@ -203,7 +203,7 @@ async def test_an_export_of_an_earlier_release(format_: Format, tmp_path: Path) 
         await client.append(BOB, [new("three")])
         await export(client, tmp_path / "new", format_)
         _as_of_030(tmp_path / "new", tmp_path / "out", format_)
-        with pytest.raises(SettingsError, match=f"mail that account '{BOB}' does not have"):
+        with pytest.raises(SettingsError, match=f"mail that is not in account '{BOB}'"):
             await export(client, tmp_path / "out", format_, BOB)
         report = await export(client, tmp_path / "out", format_)
         assert (report.exported, report.before) == (0, 2)
@@ -292,7 +292,7 @@ async def test_a_folder_that_cannot_be_written(
     async with store() as (client, _):
         await client.append(ALICE, [new("one")])
         (tmp_path / "file").write_text("x")
-        with pytest.raises(SettingsError, match="file is no folder"):
+        with pytest.raises(SettingsError, match="file is not a directory"):
             await export(client, tmp_path / "file", Format.EML)
 
         def full(*_: object) -> None:
@@ -302,7 +302,7 @@ async def test_a_folder_that_cannot_be_written(
         with pytest.raises(FileError, match=r"cannot write to .*out: No space left"):
             await export(client, tmp_path / "out", Format.EML)
         target = open_target(tmp_path / "out", Format.EML)
-        with pytest.raises(SettingsError, match="another export writes"):
+        with pytest.raises(SettingsError, match="another export is writing"):
             await export(client, tmp_path / "out", Format.EML)
         target.close()
 
@@ -345,7 +345,7 @@ def test_exporting_several_accounts(node: OneNode, tmp_path: Path) -> None:
     (tmp_path / "two" / "bob" / "notes").write_text("x")
     done = run(node, "ann@example.org", "bob", tmp_path / "two")
     assert done.exit_code == 1
-    assert "is not empty, and no export" in done.stderr
+    assert "is not empty and does not contain an export" in done.stderr
     assert (tmp_path / "two" / "ann@example.org" / "INBOX.mbox").is_file()
     assert run(node, "bob", tmp_path / "one").exit_code == 0
     assert "has the mail of one account" in run(node, "--all", tmp_path / "one").stderr

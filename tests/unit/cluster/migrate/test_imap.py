@@ -160,7 +160,7 @@ def test_a_connection_that_breaks_is_made_again() -> None:
         found = [each for each in source if isinstance(each, Message)]
         assert [each.read() for each in found] == [mail.raw for mail in mails.values()]
         server.breaks_after = 2
-        with pytest.raises(UnreachableError, match="broke twice"):
+        with pytest.raises(UnreachableError, match="lost twice"):
             list(source)
         source.close()
     with pytest.raises(UnreachableError, match="cannot connect"):
@@ -184,7 +184,7 @@ def test_encryption(scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         assert ("STARTTLS" in server.commands) == (scheme == "imap")
     monkeypatch.setattr(imap, "LOOPBACK", set())
     with ImapServer({"INBOX": Box()}).running() as server:
-        with pytest.raises(SettingsError, match="offers no STARTTLS"):
+        with pytest.raises(SettingsError, match="does not offer STARTTLS"):
             read(server)
         assert not any("AUTH" in each for each in server.commands)
 
@@ -195,7 +195,7 @@ def test_passwords(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with ImapServer({}).running() as server:
         url = f"imap://ann%40example.org@localhost:{server.port}"
         monkeypatch.setenv(imap.PASSWORD_VARIABLE, "wrong one")
-        with pytest.raises(SettingsError, match="refuses ann") as caught:
+        with pytest.raises(SettingsError, match="rejected the login of ann") as caught:
             read(server)
         assert "wrong one" not in str(caught.value)
         source = imap.open_server(url, tmp_path / "password")
@@ -204,7 +204,7 @@ def test_passwords(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(imap.PASSWORD_VARIABLE)
     with pytest.raises(SettingsError, match="no password"):
         imap.open_server(url)
-    with pytest.raises(SettingsError, match="has a password"):
+    with pytest.raises(SettingsError, match="must not contain a password"):
         imap.open_server("imaps://ann:secret@localhost")
 
 

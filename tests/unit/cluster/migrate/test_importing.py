@@ -210,7 +210,7 @@ async def test_a_state_in_use(
         await run(client, path)
     monkeypatch.undo()
     assert (await run(client, path)).before == 1
-    with pytest.raises(SettingsError, match="no state"):
+    with pytest.raises(SettingsError, match="not an import state file"):
         State.open(write(tmp_path / "other", f"{ASCTIME}\n" * 100), ALICE)
 
 
@@ -302,4 +302,4 @@ async def test_an_export_that_was_copied_in_part(client: AsyncClient, tmp_path: 
     await take_out(client, BOB, tmp_path / "out", Format.EML)
     next((tmp_path / "out").rglob("*.eml")).unlink()
     [told] = (await run(client, tmp_path / "out")).skipped
-    assert "not there" in told
+    assert "but missing" in told

@@ -63,7 +63,7 @@ async def test_a_mailbox_that_has_had_mail(client: AsyncClient, tmp_path: Path) 
     await client.append(ALICE, [mail("9").encode()])
     fill(tmp_path / "Maildir", "V77 N8", {1: 5})
     [told] = (await run(client, tmp_path / "Maildir", keep_uids=True)).skipped
-    assert "has had mail" in told
+    assert "has already held mail" in told
     assert (await uids_of(client))[1] == {9: 1, 1: 2}
 
 

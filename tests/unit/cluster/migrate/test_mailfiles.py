@@ -219,7 +219,7 @@ def test_sources(tmp_path: Path) -> None:
         (b"4", ""),
         (b"", "empty"),
         (b"", "larger than 50 bytes"),
-        (b"", "damaged: other bytes than the index says"),
+        (b"", "corrupt: the message does not match its checksum in the index"),
     ]
     for name in ("nothing", "box/nothing.mbox", "tree/other.eml"):
         with pytest.raises(CorpusError):
@@ -252,7 +252,7 @@ def test_links_out_of_a_folder_are_not_followed(tmp_path: Path) -> None:
     def read(name: str) -> list[tuple[bytes, str]]:
         return [(each.raw, each.problem) for each in records(tmp_path / name, 50)]
 
-    told = (b"", "is a link that leads out of its folder")
+    told = (b"", "is a symbolic link that points outside its directory")
     assert read("tree") == read("link") == [(b"1", ""), (b"1", ""), told]
     assert LeftOut("index.jsonl", told[1]) in list(Files(tmp_path / "tree", 50))
     assert read("box") == [told, (b"2", "")]
@@ -293,7 +293,7 @@ def test_a_small_archive_does_not_fill_the_memory(tmp_path: Path, where: str) ->
         assert found == [(b"", f"larger than {MAX} bytes"), (b"next", "")]
     else:
         [(raw, problem)] = found
-        assert (raw, "names a file with more than a megabyte" in problem) == (b"", True)
+        assert (raw, "a tar header in it is larger than 1 MiB" in problem) == (b"", True)
 
 
 class Zeros(io.RawIOBase):
@@ -441,7 +441,7 @@ async def test_an_import_goes_on_where_it_was(
         (source / "0.eml").rename(source / "99.eml")
         renamed = await bring_in(mail, ALICE, source, state)
         assert (renamed.imported, renamed.before, renamed.gone) == (0, 10, 0)
-        with pytest.raises(SettingsError, match="another import"):
+        with pytest.raises(SettingsError, match="a different account"):
             State.open(state, BOB)
 
 

@@ -497,7 +497,7 @@ def test_a_compressed_maildir(tmp_path: Path, pack: Callable[[bytes], bytes]) ->
     write(tmp_path / "cur" / "1.x", packed)
     assert raw_of(read(tmp_path).only()) == mail("one")
     write(tmp_path / "cur" / "1.x", packed[:-20])
-    with pytest.raises(CorpusError, match="damaged"):
+    with pytest.raises(CorpusError, match="corrupt"):
         read(tmp_path).only().read()
 
 
@@ -506,8 +506,8 @@ def test_a_compressed_maildir(tmp_path: Path, pack: Callable[[bytes], bytes]) ->
     [
         ("2007-July.txt.gz", b"\x1f\x8b\x08", "gzip"),
         ("storage/m.1", b"2 M1e C5f\n", "dbox"),
-        ("Work", f"Saved mail\n\n{boxed(mail('one'))}".encode(), "from line 3"),
-        ("1.emlx", b"900\nSubject: a", "cut off"),
+        ("Work", f"Saved mail\n\n{boxed(mail('one'))}".encode(), "starts at line 3"),
+        ("1.emlx", b"900\nSubject: a", "truncated"),
     ],
 )
 def test_mail_that_cannot_be_read(tmp_path: Path, name: str, content: bytes, cause: str) -> None:

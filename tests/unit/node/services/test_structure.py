@@ -396,4 +396,4 @@ def test_the_cache_is_bounded() -> None:
     assert not cache.get((1, 5, 0))
     assert len(cache._entries) == 3
     cache.put((1, 0, 0), b"y" * 2_000)
-    assert cache._left_bytes >= 0
+    assert cache._entries.currsize <= 1_000
