@@ -1,15 +1,15 @@
-"""deploy/observability/dashboard.json: a Grafana dashboard, panel by panel as listed here."""
+"""Generates the Grafana dashboard deploy/observability/dashboard.json from a list of panels."""
 
 import json
 from dataclasses import dataclass
 from typing import Any
 
-COLUMNS, WIDTH, HEIGHT = 3, 8, 8  # of Grafana's 24 columns
+COLUMNS, WIDTH, HEIGHT = 3, 8, 8  # A Grafana row is 24 units wide.
 
 
 @dataclass(frozen=True)
 class Panel:
-    """queries: legend to PromQL."""
+    """One time series panel of the dashboard. `queries` maps each legend to its PromQL query."""
 
     title: str
     unit: str
@@ -38,7 +38,7 @@ ROWS: dict[str, list[Panel]] = {
             {"{{method}} {{code}}": _rate("mailraft_rpc_errors_total", "method, code")},
         ),
         Panel(
-            "Refused in a call that is OK",
+            "Failed items in successful calls",
             "reqps",
             {
                 "{{item}} {{code}}": "sum by (item, code) "
@@ -46,12 +46,12 @@ ROWS: dict[str, list[Panel]] = {
             },
         ),
         Panel(
-            "What calls wait for",
+            "Wait time by reason",
             "s",
             {"{{reason}}": _rate("mailraft_rpc_wait_seconds_total", "reason")},
         ),
         Panel(
-            "Items in a batch, mean",
+            "Mean batch size",
             "short",
             {
                 "{{instance}}": f"{_rate('mailraft_router_batch_items_total', 'instance')} / "
@@ -71,19 +71,23 @@ ROWS: dict[str, list[Panel]] = {
         Panel("Streams", "short", {"{{method}}": "sum by (method) (mailraft_rpc_streams_open)"}),
     ],
     "Shards": [
-        Panel("Shards led", "short", {"{{instance}}": "sum by (instance) (mailraft_shard_leader)"}),
+        Panel(
+            "Leaderships per node",
+            "short",
+            {"{{instance}}": "sum by (instance) (mailraft_shard_leader)"},
+        ),
         Panel(
             "Shards without a leader",
             "short",
             {"shards": "count(max by (shard) (mailraft_shard_leader) == 0) or vector(0)"},
         ),
         Panel(
-            "Changes of leader in 5 minutes",
+            "Leader changes in 5 minutes",
             "short",
             {"shard {{shard}}": "max by (shard) (increase(mailraft_leader_changes_total[5m])) > 0"},
         ),
         Panel(
-            "Followers behind",
+            "Follower lag",
             "short",
             {
                 "shard {{shard}} on node {{node}}": "topk(10, max by (shard, node) "
@@ -96,7 +100,7 @@ ROWS: dict[str, list[Panel]] = {
             {"{{outcome}}": _rate("mailraft_proposals_total", "outcome")},
         ),
         Panel(
-            "Commands that wait",
+            "Queued commands",
             "short",
             {"shard {{shard}}": "topk(10, max by (shard) (mailraft_shard_commands_waiting))"},
         ),
@@ -125,7 +129,7 @@ ROWS: dict[str, list[Panel]] = {
             "Flushes", "ops", {"{{instance}}": _rate("mailraft_flush_seconds_count", "instance")}
         ),
         Panel(
-            "Writes held",
+            "Write stalls",
             "short",
             {
                 "{{instance}} stopped": "mailraft_disk_write_stopped",
@@ -133,7 +137,7 @@ ROWS: dict[str, list[Panel]] = {
             },
         ),
         Panel(
-            "Waits for compaction",
+            "Pending compaction",
             "bytes",
             {"{{instance}}": "sum by (instance) (mailraft_disk_compaction_pending_bytes)"},
         ),
@@ -152,8 +156,8 @@ ROWS: dict[str, list[Panel]] = {
         ),
     ],
     "Processes": [
-        Panel("Event loop late", "s", {"{{instance}}": "mailraft_loop_lag_seconds"}),
-        Panel("Clock ahead", "s", {"{{instance}}": "mailraft_clock_skew_seconds"}),
+        Panel("Event loop lag", "s", {"{{instance}}": "mailraft_loop_lag_seconds"}),
+        Panel("Clock skew", "s", {"{{instance}}": "mailraft_clock_skew_seconds"}),
         Panel(
             "Memory",
             "bytes",
@@ -164,7 +168,7 @@ ROWS: dict[str, list[Panel]] = {
 
 
 def queries() -> list[str]:
-    """Every query of it, as Prometheus takes it."""
+    """Return every query of the dashboard, with Grafana's variables replaced for Prometheus."""
     return [
         query.replace("$__rate_interval", "1m")
         for panels in ROWS.values()
@@ -174,7 +178,7 @@ def queries() -> list[str]:
 
 
 def dashboard() -> str:
-    """The file's content."""
+    """Return the dashboard as Grafana JSON."""
     panels: list[dict[str, Any]] = []
     top = 0
     for title, row in ROWS.items():

@@ -1,8 +1,8 @@
-"""Tells of what is new to the version before, and stands behind no feature level.
+"""Reports protobuf additions since the last release that have no feature level.
 
-New since the last release: fields of what lies on disk, goes into a log or between nodes, values of
-enums in them, records, and calls between nodes. Each is to stand in feature_levels.GATED, with the
-level that it needs, or in UNGATED, with the reason why it needs none (docs/upgrade.md).
+It checks new records, new RPCs between nodes, and new fields and enum values in anything that is
+stored, logged or sent between nodes. Each must be listed in feature_levels.GATED with its level, or
+in UNGATED with the reason why it needs none (docs/upgrade.md).
 """
 
 import sys
@@ -20,21 +20,22 @@ import protos
 from mailraft.wire.feature_levels import GATED, UNGATED
 
 INTERNAL = "mailraft.internal.v1"
-# Of these each message counts: frames between nodes, and snapshots.
+# Every message in these files is sent between nodes, as a Raft frame or in a snapshot.
 STREAMS = ("mailraft/internal/v1/raft.proto", "mailraft/internal/v1/snapshot.proto")
-# What a node finds in a log, and what it goes by.
+# A node reads these types from its logs and uses them for routing.
 ROOTS = (f"{INTERNAL}.Command", f"{INTERNAL}.MetaCommand", "mailraft.v1.ClusterMap")
 
 
 class Contract:
-    """Everything in a compiled set of .proto files, by full name."""
+    """An index of the messages, enums and internal RPCs in a compiled descriptor set."""
 
     def __init__(self, compiled: bytes) -> None:
         self.messages: dict[str, DescriptorProto] = {}
         self.enums: dict[str, EnumDescriptorProto] = {}
         self.methods: set[str] = set()
         self.records: set[str] = set()
-        self.told: set[str] = set()  # not answers: of those one picks what one knows
+        # Responses are excluded, because callers ignore unknown fields.
+        self.told: set[str] = set()
         for file in FileDescriptorSet.FromString(compiled).file:
             self._add(file.package, file.message_type, file.enum_type)
             if file.package == INTERNAL:
@@ -59,7 +60,7 @@ class Contract:
             self._add(name, message.nested_type, message.enum_type)
 
     def reached(self) -> set[str]:
-        """Messages and enums that nodes keep, or are told."""
+        """Return the names of all messages and enums that nodes store or receive."""
         waiting = [*ROOTS, *self.records, *self.told]
         found: set[str] = set()
         while waiting:
@@ -72,9 +73,9 @@ class Contract:
 
 
 def new_names(before: Contract, now: Contract) -> Iterator[str]:
-    """What a node of the version before could meet and not understand.
+    """Yield the names of the additions that a node of the previous release could encounter.
 
-    Not the fields of a type that is new itself: it is met in a field, or as a record.
+    The fields of a new type are omitted, since the field or record that holds the type is reported.
     """
     yield from now.methods - before.methods
     yield from now.records - before.messages.keys()
@@ -90,7 +91,7 @@ def new_names(before: Contract, now: Contract) -> Iterator[str]:
 
 
 def main() -> int:
-    """Prints what stands nowhere; the exit status says whether there is something."""
+    """Print each addition that is neither gated nor exempted, and return 1 if there is any."""
     with TemporaryDirectory() as folder:
         version, compiled = protos.last_release(Path(folder))
         if compiled is None:
@@ -99,8 +100,8 @@ def main() -> int:
         now = Contract(protos.compiled(protos.PROTO, Path(folder) / "now.binpb").read_bytes())
     missing = sorted(set(new_names(before, now)) - GATED.keys() - UNGATED.keys())
     for name in missing:
-        print(f"{name} is new since {version}: say in wire/feature_levels.py which")
-        print("  feature level it needs (GATED), or why a node that does not know it does no harm")
+        print(f"{name} is new since {version}: add it to wire/feature_levels.py, either to")
+        print("  GATED with its feature level, or to UNGATED with the reason why it needs none")
     return 1 if missing else 0
 
 

@@ -1,7 +1,8 @@
-"""Prints entries of requirements.lock, hashes included.
+"""Prints entries of requirements.lock with their hashes.
 
-NAME...            those of the named packages: `make venv` installs the build tools before the rest
---extras EXTRA...  all that mailraft with these extras needs: deploy/install.sh installs no more
+Usage:
+    NAME...            the named packages, such as the build tools that `make venv` needs first
+    --extras EXTRA...  everything that mailraft needs with these extras, for deploy/install.sh
 """
 
 import re
@@ -13,14 +14,14 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent
 LOCK = ROOT / "requirements.lock"
 PYPROJECT = ROOT / "pyproject.toml"
-# An entry is `name==version`, then its hashes, each line but the last ending in "\".
+# An entry is `name==version` followed by its hashes, with a backslash before each line break.
 _ENTRY = re.compile(
     r"^(?P<name>[\w.-]+)==(?:.*\\\n)*.*\n(?P<via>(?:    # .*\n)*)", re.MULTILINE | re.ASCII
 )
 
 
 def entries(lock: str, names: Iterable[str]) -> str:
-    """The lines of `lock` that pin `names`; KeyError when one of them is not pinned."""
+    """Return the lock file entries of the named packages. Raise KeyError if one is not pinned."""
     found = {
         match["name"].lower(): match[0].removesuffix(match["via"])
         for match in _ENTRY.finditer(lock)
@@ -29,9 +30,10 @@ def entries(lock: str, names: Iterable[str]) -> str:
 
 
 def needed(lock: str, pyproject: str, extras: Iterable[str]) -> list[str]:
-    """Names of what `lock` pins for the package with these extras, and for what those need.
+    """Return the names of all pinned packages that mailraft needs with the given extras.
 
-    The lock says for whom each is ("via"), not with which of their extras: it may be a few more.
+    The lock file's "via" comments do not record extras, so the result may have a few extra
+    packages.
     """
     project = tomllib.loads(pyproject)["project"]
     wanted, taken = {_name(each) for each in project["dependencies"]}, set[str]()
@@ -57,7 +59,7 @@ def _name(requirement: str) -> str:
 
 
 def main(arguments: list[str]) -> None:
-    """Print what is asked for."""
+    """Print the lock file entries that the command line selects."""
     lock = LOCK.read_text("utf-8")
     names = arguments
     if arguments[:1] == ["--extras"]:

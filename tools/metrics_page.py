@@ -1,4 +1,4 @@
-"""docs/metrics.md: every metric of every process, from what they register."""
+"""Builds the tables of docs/metrics.md from the metrics that each kind of process registers."""
 
 from collections.abc import Iterable, Iterator
 from types import SimpleNamespace
@@ -31,21 +31,21 @@ bound, and none holds an account, a mailbox or an address. Dashboard, alerts and
 [observability.md](observability.md).
 """
 CHAPTERS = (
-    "Every process, of the calls it serves",
+    "Calls served by any process",
     "Node",
     "Router",
-    "Gateway, beside those of its client",
-    "Client, if it registers them",
+    "Gateway, in addition to its client metrics",
+    "Client, if the application registers them",
 )
 
 
 def chapters() -> list[CollectorRegistry]:
-    """What each kind of process registers beyond what all do, in the order of CHAPTERS."""
+    """Return one registry per section of CHAPTERS, with the metrics of that section."""
     calls, node, router, gateway, client = (CollectorRegistry() for _ in CHAPTERS)
     RpcMetrics(calls)
     NodeMetrics(node)
     GatewayMetrics(gateway)
-    # Nothing is asked of these but which figures there are.
+    # These fakes only need to let the collectors list their metrics.
     store = SimpleNamespace(figures=lambda _: {}, disk_usage=lambda: DiskUsage(0, 0))
     runtime: Any = SimpleNamespace(host=None, store=store, replicas={})
     space, lag = cast("Any", SimpleNamespace(full=False)), LoopLag()
@@ -68,12 +68,12 @@ def _dispatcher() -> SimpleNamespace:
 
 
 def names() -> set[str]:
-    """Every name that a query may use."""
+    """Return every time series name that a PromQL query may use."""
     return {sample for registry in chapters() for row in _rows(registry) for sample in row[0]}
 
 
 def table(registry: CollectorRegistry) -> Iterator[tuple[str, ...]]:
-    """Rows: name, type, labels, meaning."""
+    """Yield the name, type, labels and description of each metric in a registry."""
     for samples, kind, labels, meaning in _rows(registry):
         shown = ", ".join(f"`{label}`" for label in labels)
         yield f"`{samples[0]}`", kind, shown, meaning
@@ -88,6 +88,6 @@ def _rows(registry: CollectorRegistry) -> Iterable[tuple[list[str], str, list[st
 
 
 def _labels(registry: CollectorRegistry, metric: Any) -> list[str]:
-    # Of a metric that is kept, and not made when it is asked for, its keeper knows them.
+    # For a stored metric, as opposed to one built at scrape time, the collector has the labels.
     known = metric if hasattr(metric, "_labelnames") else registry._names_to_collectors[metric.name]
     return list(getattr(known, "_labelnames", ()))

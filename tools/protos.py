@@ -1,11 +1,12 @@
-"""Generates the stubs from proto/, and checks the contract. All offline.
+"""Generates the protobuf stubs and checks the .proto files, without network access.
 
-generate  write the stubs beside the .proto files
-check     fail with a diff when the stubs are not what `generate` writes
-lint      buf lint
-breaking  buf breaking, against the last release that CHANGELOG.md records
+Commands:
+    generate  write the stubs next to the .proto files
+    check     print a diff and fail if the stubs are outdated
+    lint      run buf lint
+    breaking  run buf breaking against the last release in CHANGELOG.md
 
-protoc compiles, since it finds google/rpc in site-packages; buf judges what it compiled.
+protoc compiles the files, because it finds google/rpc in site-packages, and buf checks the result.
 """
 
 import difflib
@@ -27,7 +28,7 @@ STUB_PATTERNS = ("*_pb2.py", "*_pb2.pyi", "*_pb2_grpc.py", "*_pb2_grpc.pyi")
 
 
 def main(argv: list[str]) -> int:
-    """Runs one of the commands above; returns its exit code."""
+    """Run the command that the arguments name, and return its exit status."""
     commands: dict[str, Callable[[], int]] = {
         "generate": generate,
         "check": check,
@@ -41,7 +42,7 @@ def main(argv: list[str]) -> int:
 
 
 def generate() -> int:
-    """Writes the stubs and removes those whose .proto is gone."""
+    """Write the protobuf stubs, and remove those whose .proto file no longer exists."""
     with tempfile.TemporaryDirectory() as folder:
         made = _stubs_made_in(Path(folder))
     for name in _stubs_found() - made.keys():
@@ -56,7 +57,7 @@ def generate() -> int:
 
 
 def check() -> int:
-    """Compares the stubs with freshly generated ones."""
+    """Compare the committed stubs with freshly generated ones, and return 1 if they differ."""
     with tempfile.TemporaryDirectory() as folder:
         made = _stubs_made_in(Path(folder))
     found = _stubs_found()
@@ -71,8 +72,8 @@ def check() -> int:
             difflib.unified_diff(
                 now.splitlines(keepends=True),
                 made.get(name, b"").decode().splitlines(keepends=True),
-                f"proto/{name} as it is",
-                f"proto/{name} as generated",
+                f"proto/{name} (current)",
+                f"proto/{name} (generated)",
             )
         )
     if differing:
@@ -81,13 +82,15 @@ def check() -> int:
 
 
 def lint() -> int:
-    """Judges the contract by the rules of proto/buf.yaml."""
+    """Check the .proto files against the lint rules in proto/buf.yaml."""
     with tempfile.TemporaryDirectory() as folder:
         return _buf("lint", compiled(PROTO, Path(folder) / "now.binpb"))
 
 
 def breaking() -> int:
-    """Judges whether peers and stored data of the last release still understand the contract."""
+    """Check that the .proto files are compatible with the peers and stored data of the last
+    release.
+    """
     with tempfile.TemporaryDirectory() as folder:
         version, before = last_release(Path(folder))
         if before is None:
@@ -98,9 +101,10 @@ def breaking() -> int:
 
 
 def last_release(folder: Path) -> tuple[str, Path | None]:
-    """The version that CHANGELOG.md records last, and its contract, compiled into the folder.
+    """Compile the .proto files of the last release, and return its version and descriptor set.
 
-    Raises SystemExit when git does not have it.
+    The descriptor set is written into `directory`. Raises SystemExit if git lacks the release's
+    commit.
     """
     release = last_released(CHANGELOG.read_text("utf-8"))
     if release is None:
@@ -114,7 +118,7 @@ def last_release(folder: Path) -> tuple[str, Path | None]:
     if archive.returncode != 0:
         reason = archive.stderr.decode().strip()
         raise SystemExit(f"cannot read release {release.version} from git: {reason}")
-    # tarfile has its safe filter since Python 3.11.4 only.
+    # The tarfile module has a safe extraction filter only from Python 3.11.4.
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
     return release.version, compiled(folder / "proto", folder / "before.binpb")
 
@@ -123,13 +127,15 @@ _RULES = PROTO / "buf.yaml"
 
 
 def _buf(command: str, contract: Path, *options: str) -> int:
-    # --path: the compiled set holds what we import too, which is not ours to judge.
+    # The descriptor set includes third-party imports, which --path excludes from the checks.
     arguments = [str(BIN / "buf"), command, str(contract), "--config", str(_RULES), *options]
     return subprocess.run([*arguments, "--path", "mailraft"], check=False).returncode
 
 
 def compiled(source: Path, target: Path) -> Path:
-    """One descriptor set of everything in `source`, with the positions buf reports."""
+    """Compile all .proto files in `source` into one descriptor set with source positions for
+    buf.
+    """
     _protoc(
         source,
         "--include_imports",

@@ -1,11 +1,10 @@
-"""Which commit each release was made from, as CHANGELOG.md records it.
+"""Reads the commit of each release from CHANGELOG.md.
 
-A release's section holds one line that machines read:
-
+The section of each release has one machine-readable marker:
     <!-- release 0.1.0 commit: 0123456789abcdef0123456789abcdef01234567 -->
 
-A commit cannot name itself, so the line says "(entered by the next commit)" until then.
-Run it to list `version commit`, newest first.
+A commit cannot contain its own hash, so the marker says "(entered by the next commit)" at first.
+Run this script to list each version and its commit, newest first.
 """
 
 import re
@@ -21,28 +20,28 @@ PENDING = "(entered by the next commit)"
 
 @dataclass(frozen=True)
 class Release:
-    """A version, and the commit it was made from once that is known."""
+    """A released version and its commit, which is None until the changelog records it."""
 
     version: str
     commit: str | None
 
 
 def releases(changelog: str) -> list[Release]:
-    """Every release mark, in the order of the file: newest first.
+    """Return all releases that a changelog marks, newest first.
 
-    ValueError when a mark holds neither a full commit hash nor the pending text.
+    Raises ValueError if a marker has neither a full commit hash nor the placeholder.
     """
     found = []
     for mark in _MARK.finditer(changelog):
         commit = mark["commit"]
         if commit != PENDING and not _COMMIT.fullmatch(commit):
-            raise ValueError(f"release {mark['version']}: {commit!r} is no full commit hash")
+            raise ValueError(f"release {mark['version']}: {commit!r} is not a full commit hash")
         found.append(Release(mark["version"], None if commit == PENDING else commit))
     return found
 
 
 def last_released(changelog: str) -> Release | None:
-    """The newest release whose commit is recorded."""
+    """Return the newest release whose commit is recorded, or None."""
     return next((release for release in releases(changelog) if release.commit), None)
 
 

@@ -1,4 +1,4 @@
-"""docs/roles.md: who may call what, as mailraft.wire.server.access has it."""
+"""Builds the table of docs/roles.md from the access table in mailraft.wire.server.access."""
 
 from collections.abc import Iterator
 from itertools import groupby
@@ -17,7 +17,7 @@ HEADERS = ("service", "calls", "roles")
 
 
 def rows() -> Iterator[tuple[str, ...]]:
-    """One for each service and the roles that may call the same of it."""
+    """Yield one table row for each group of a service's RPCs that the same roles may call."""
 
     def order(path: str) -> tuple[bool, str, list[Role], str]:
         service, _, name = path.partition("/")

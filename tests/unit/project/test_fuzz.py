@@ -1,4 +1,7 @@
-"""No input crashes a decoder or holds it up. `make fuzz` feeds more of them than `make test`."""
+"""Fuzz tests: no input crashes or hangs a decoder.
+
+`make fuzz` uses more inputs than `make test`.
+"""
 
 import asyncio
 import hashlib
@@ -37,15 +40,13 @@ from mailraft.wire import bodies, errors, limits, tokens
 pytestmark = pytest.mark.timeout(0 if fuzzing.inputs() > fuzzing.INPUTS_DEFAULT else 120)
 
 MAIL = fuzzing.malformed_mail()
-UPLOADS_SHARE = 20  # of all inputs, one in so many: each is half a MiB that is stored
-NFKD_MAX_CHARS = 18  # of one character; and a byte is at most one
-LARGE = b"Subject: large\r\n\r\n".ljust(600_000, b"x")  # two parts of an upload
+UPLOADS_SHARE = 20  # Only one input in this many is used, because each stores half a MiB.
+NFKD_MAX_CHARS = 18  # NFKD expands one character to at most this many.
+LARGE = b"Subject: large\r\n\r\n".ljust(600_000, b"x")  # This is large enough for two upload parts.
 
 
-def test_the_header_pass_and_the_mime_parser() -> None:
-    """Any bytes have an envelope, a structure and a text, bounded, and places that are in the
-    message.
-    """
+def test_header_and_mime_parsers() -> None:
+    """Any bytes yield a bounded envelope, structure and text, with offsets inside the message."""
 
     def feed(raw: bytes) -> None:
         assert derive(raw).ByteSize() <= DERIVED_MAX_BYTES
@@ -68,8 +69,8 @@ DECODERS: list[tuple[Callable[[bytes], object], tuple[type[Exception], ...]]] = 
 ]
 
 
-def test_decoders_of_records() -> None:
-    """Damaged records are read as something or refused with the error that says so."""
+def test_record_decoders() -> None:
+    """A corrupt stored record either decodes or raises the documented corruption error."""
     seeds = [
         golden_samples.sample(kind).SerializeToString() for kind in golden_samples.stored_types()
     ]
@@ -83,8 +84,8 @@ def test_decoders_of_records() -> None:
     fuzzing.run("records", seeds, feed)
 
 
-def test_bodies_and_tokens() -> None:
-    """Damaged bodies are BodyCorruptError; foreign states, ids and tokens are refused as such."""
+def test_body_and_token_decoders() -> None:
+    """Corrupt bodies raise BodyCorruptError, and invalid tokens and IDs raise their own errors."""
     raws = (b"x", b"mail " * 200, bytes(range(256)))
     seeds = [bodies.pack(raw, dictionary) for raw in raws for dictionary in (0, 1)]
     state = tokens.encode_state(tokens.State(1, 2, 3, 4))
@@ -111,7 +112,7 @@ def test_bodies_and_tokens() -> None:
 
 
 async def _fed(services: list[Service], node: FakeNode, name: str, request: Message) -> None:
-    """One request to one handler, as the server would run it."""
+    """Pass a request to its handler, and assert that any failure is a deliberate API error."""
     handler = next(each.handlers[name] for each in services if name in each.handlers)
     try:
         async with asyncio.timeout(30):
@@ -130,7 +131,7 @@ def _requests(services: list[Service]) -> dict[str, type[Message]]:
     }
 
 
-# What a field of this name holds where the request is to mean something.
+# These are valid values by field name, with which a request refers to existing objects.
 _MEANT: dict[str, object] = {
     "account_id": ALICE,
     "mailbox_id": "F1",
@@ -153,7 +154,7 @@ _LEFT_OUT = {"read_options", "write_options", "page_token", "uid_validity", "eta
 
 
 def _filled(kind: type[Message], *, full: bool, depth: int = 1) -> Any:
-    """A request with every field set, or the named ones only."""
+    """Return a request with all fields set if `full` is true, or else only the essential ones."""
     request: Any = kind()
     for field in kind.DESCRIPTOR.fields:
         if field.name in _LEFT_OUT or (field.name in _MEANT and _MEANT[field.name] is None):
@@ -182,9 +183,9 @@ def _filled(kind: type[Message], *, full: bool, depth: int = 1) -> Any:
     return request
 
 
-def test_decoders_of_requests() -> None:
-    """Whatever a request holds, its handler answers or refuses it with a reason of the API, and the
-    state machine applies what was proposed: no incident, no command whose fate is not known.
+def test_request_handlers() -> None:
+    """Any request is served or rejected with an API error, never an internal error or
+    COMMIT_UNKNOWN.
     """
     with asyncio.Runner() as runner:
         loop = runner.get_loop()
@@ -216,7 +217,7 @@ def test_decoders_of_requests() -> None:
 
         def feed(request: Any) -> None:
             name = meant[type(request)]
-            if request.ByteSize() % 8:  # most shall get past the first checks
+            if request.ByteSize() % 8:  # Most requests should pass the first checks.
                 if hasattr(request, "account_id"):
                     request.account_id = ALICE
                 if hasattr(request, "request_id"):
@@ -239,9 +240,9 @@ def _searching(field: int) -> search_pb2.SearchMessagesRequest:
     return search_pb2.SearchMessagesRequest(account_id=ALICE, filter=asked)
 
 
-def test_streams_of_uploads() -> None:
-    """Whatever a header or a chunk holds: taken, or refused with a reason of the API; and nothing
-    is stored that is not counted.
+def test_upload_streams() -> None:
+    """Any upload header or chunk is accepted or rejected cleanly, and leaves no unaccounted
+    data.
     """
     with asyncio.Runner() as runner:
         node = FakeNode()
@@ -279,7 +280,8 @@ def test_streams_of_uploads() -> None:
             else:
                 header.request_id = request_id()
                 runner.run(send(header, chunks[0], request, chunks[2]))
-            node.time_ms += limits.UPLOAD_WINDOW_MS  # else the account's uploads are too many
+            # Expire the upload, or the account hits its limit.
+            node.time_ms += limits.UPLOAD_WINDOW_MS
             while runner.run(keeper(node, node.time_ms).turn()):
                 pass
 
@@ -295,11 +297,11 @@ async def _event() -> asyncio.Event:
 
 
 class _Log:
-    """Commands about ALICE that a state machine applies one after the other, each twice."""
+    """Applies commands for the account ALICE to a state machine in sequence, each of them twice."""
 
     def __init__(self) -> None:
         self.index = 10
-        self.blob = record_pb2.BodyPosition()  # the last one that an upload became
+        self.blob = record_pb2.BodyPosition()  # This is the blob of the last completed upload.
         self._node = FakeNode()
         self._shard = self._node.shard_of(ALICE)
         self._upload_id = request_id()
@@ -325,16 +327,17 @@ class _Log:
         try:
             done = self._shard.replica.machine.apply(self._shard.view, entry)
         except UnknownFormatError:
-            return  # a later version wrote it: the replica waits for that
+            return  # The command has a newer format, so a real replica would wait for an upgrade.
         self._shard.view.apply(done.effects)
         for reply in done.replies:
             if isinstance(reply, command_pb2.Reply) and reply.upload.HasField("blob"):
                 self.blob.CopyFrom(reply.upload.blob)
 
 
-def test_commands_in_the_log() -> None:
-    """The state machine refuses or carries out any command that can be read at all: one that
-    stopped it would stop every replica of the shard, for ever.
+def test_log_commands() -> None:
+    """The state machine applies or rejects every parsable command, and never crashes.
+
+    A command that crashed it would permanently stop every replica of the shard.
     """
     log = _Log()
     actions = command_pb2.Command.DESCRIPTOR.oneofs_by_name["action"].fields
@@ -362,11 +365,13 @@ def test_commands_in_the_log() -> None:
 
     fuzzing.run_messages("commands", seeds, feed)
     assert log.index > fuzzing.inputs()
-    assert log.blob.index, "no upload was ever whole"
+    assert log.blob.index, "no upload was ever completed"
 
 
 def _uploading() -> list[Any]:
-    """An upload of two parts and a message of it, often: they have to come in this order."""
+    """Return the commands that upload two parts and append the blob, repeated to favor that
+    order.
+    """
     first_bytes, last_bytes = rules.UPLOAD_PART_MIN_BYTES, 9
     begun = command_pb2.BeginUpload(size_bytes=first_bytes + last_bytes, sha256=bytes(32))
     parts = []

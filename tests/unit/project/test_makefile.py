@@ -1,4 +1,4 @@
-"""Targets of the Makefile hand on what they are given."""
+"""Tests that Makefile targets pass their variables to their commands unchanged."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ for each in "$@" "$MAILRAFT_ROUNDTRIP_CORPUS"; do echo "$each"; done
     [("demo", "CORPUS"), ("roundtrip", "CORPUS"), ("bench", "AGAINST"), ("compare", "AGAINST")],
     ids=" ".join,
 )
-def test_a_folder_with_blanks_in_its_name(asked: tuple[str, str], tmp_path: Path) -> None:
-    """It is one argument, or one value in the environment."""
+def test_directory_name_with_spaces(asked: tuple[str, str], tmp_path: Path) -> None:
+    """A directory name with spaces reaches the command as one argument or environment value."""
     target, variable = asked
     folder = tmp_path / "my  old mail"
     folder.mkdir()
     python = tmp_path / "python"
     python.write_text(SHOWS)
     python.chmod(0o755)
-    # Without looking whether .venv is as new as what it is made from.
+    # The option -o keeps make from rebuilding the virtual environment.
     command = ["make", "-o", ".venv/.installed", target, f"{variable}={folder}", f"BIN={tmp_path}"]
     told = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     assert str(folder) in told.stdout.splitlines()

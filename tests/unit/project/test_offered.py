@@ -5,8 +5,8 @@ from offered import offered
 RELEASES = sorted((Path(__file__).parents[2] / "data" / "offered").glob("*.txt"))
 
 
-def test_what_a_release_offered_is_still_there():
-    """Commands and flags, names and arguments of the client, settings, metrics and their labels."""
+def test_released_interfaces_still_exist():
+    """Every released command, flag, client name and argument, setting, metric and label exists."""
     assert RELEASES
     today, gone = offered(), []
     for release in RELEASES:

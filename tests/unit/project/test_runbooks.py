@@ -1,4 +1,4 @@
-"""Runbooks: every page is rehearsed, and says nothing that a rehearsal would not run."""
+"""Tests that every runbook has a rehearsal test and contains only commands that exist."""
 
 from __future__ import annotations
 
@@ -12,23 +12,25 @@ from runbook import PAGES, steps
 
 NAMES = sorted(each.stem for each in PAGES.glob("*.md") if each.stem != "README")
 REHEARSALS = Path(__file__).parents[2] / "system" / "runbooks"
-LINES_MAX = 90  # a page is read in a hurry
+LINES_MAX = 90  # Operators read a runbook in a hurry.
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_each_page_is_rehearsed_and_listed(name: str) -> None:
-    """By a test of its name, from the page itself; and it is one page."""
+    """Each runbook is short, is in the index, and has a test that runs all of its commands."""
     test = REHEARSALS / f"test_{name.replace('-', '_')}.py"
     assert f'run("{name}"' in test.read_text("utf-8").replace("\n            ", "")
     assert f"({name}.md)" in (PAGES / "README.md").read_text("utf-8")
     page = (PAGES / f"{name}.md").read_text("utf-8")
     assert len(page.splitlines()) <= LINES_MAX
-    assert page.count("```console") == page.count("```console rehearsed"), "all of it is"
+    assert page.count("```console") == page.count("```console rehearsed"), (
+        "every console block must be rehearsed"
+    )
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_each_command_is_one_that_there_is(name: str) -> None:
-    """With options that it has."""
+def test_each_command_exists(name: str) -> None:
+    """Every mailraft command in a runbook exists, and so do the options that it uses."""
     for step in steps(name):
         words = step.command.removeprefix("until ").partition(";")[0].split()
         if words[0] != "mailraft":
@@ -36,7 +38,8 @@ def test_each_command_is_one_that_there_is(name: str) -> None:
         command = typer.main.get_command(app)
         while hasattr(command, "commands") and words[1:] and words[1] in command.commands:
             command, words = command.commands[words[1]], words[1:]
-        alone = getattr(command, "invoke_without_command", True)  # a group may do without one
+        # A group may run without a subcommand.
+        alone = getattr(command, "invoke_without_command", True)
         assert not hasattr(command, "commands") or alone, step.command
         known = {
             option
@@ -46,8 +49,8 @@ def test_each_command_is_one_that_there_is(name: str) -> None:
         assert {word for word in words if word.startswith("-")} <= known, step.command
 
 
-def test_the_seven_that_are_promised_are_there() -> None:
-    """Each has a line in the index."""
+def test_required_runbooks_exist() -> None:
+    """The runbooks for the seven most important incidents exist."""
     assert set(NAMES) >= {
         *("quorum-lost", "disk-replaced", "disk-full", "certificates-expired", "corrupt-node"),
         *("accidental-deletion", "cluster-from-backup"),

@@ -1,6 +1,6 @@
-"""Style is a test: the tree obeys the rules of tests/support/tidy.py, and each rule can fail.
+"""Tests that the repository follows the rules of tests/support/tidy.py, and that each rule works.
 
-So can those of ruff and import-linter, which `make lint` runs.
+They also check that the rules of ruff and import-linter, which `make lint` runs, detect violations.
 """
 
 import re
@@ -22,7 +22,7 @@ Check = Callable[[Iterable[Module]], Iterator[str]]
 
 
 def check_packages(all_modules: Iterable[Module]) -> Iterator[str]:
-    """The packages that are really listed are the ones there are."""
+    """Yield a complaint for each difference between pyproject.toml's packages and the real ones."""
     return tidy.unlisted_packages(all_modules, PACKAGES)
 
 
@@ -35,21 +35,21 @@ def check_packages(all_modules: Iterable[Module]) -> Iterator[str]:
         check_packages,
     ],
 )
-def test_the_modules_obey(check: Check) -> None:
-    """Every handwritten module obeys every rule."""
+def test_modules_follow_the_rules(check: Check) -> None:
+    """Every handwritten module follows every rule."""
     complaints = list(check(tidy.modules()))
     assert not complaints, "\n" + "\n".join(complaints)
 
 
 @pytest.mark.parametrize("check", [tidy.unfinished, tidy.own_machine])
-def test_the_text_files_obey(check: Callable[[dict[str, str]], Iterator[str]]) -> None:
-    """No tracked text holds a note to self or the traces of a machine."""
+def test_text_files_follow_the_rules(check: Callable[[dict[str, str]], Iterator[str]]) -> None:
+    """No tracked text file has a marker for unfinished work or a path of a developer's machine."""
     complaints = list(check(tidy.text_files()))
     assert not complaints, "\n" + "\n".join(complaints)
 
 
-def test_the_rooms_are_where_pyproject_maps_them() -> None:
-    """The checks look at the folders that are installed, and each is marked as typed."""
+def test_checked_packages_match_pyproject() -> None:
+    """The checks cover the directories that are installed, and each has a py.typed marker."""
     assert PYPROJECT["tool"]["setuptools"]["package-dir"] == tidy.ROOMS
     unmarked = [
         folder for folder in tidy.ROOMS.values() if not (ROOT / folder / "py.typed").exists()
@@ -58,7 +58,7 @@ def test_the_rooms_are_where_pyproject_maps_them() -> None:
 
 
 def module(name: str, text: str) -> Module:
-    """A module as if it were in the tree."""
+    """Return a fake module with the given name and source text."""
     return Module(name.replace(".", "/") + ".py", name, text)
 
 
@@ -66,7 +66,7 @@ PURE = "mailraft.node.mailstore.messages.messages"
 STORE = "mailraft.node.engine.store"
 
 BAD: list[tuple[Check, str, str, str]] = [
-    # (check, module, its text, what the complaint says to do)
+    # Each case is (check, module name, source text, remedy that the complaint must name).
     (tidy.unseeded_chance, PURE, "import random\nrandom.random()", "from the command"),
     (tidy.unseeded_chance, PURE, "from random import choice\nchoice('ab')", "from the command"),
     (tidy.unseeded_chance, PURE, "from random import Random\nRandom()", "seeded"),
@@ -78,8 +78,8 @@ BAD: list[tuple[Check, str, str, str]] = [
 
 
 @pytest.mark.parametrize(("check", "name", "text", "instead"), BAD)
-def test_a_bad_module_is_found(check: Check, name: str, text: str, instead: str) -> None:
-    """Every rule finds what it forbids, and says what to do instead."""
+def test_violation_is_reported(check: Check, name: str, text: str, instead: str) -> None:
+    """Every rule reports the code that it forbids, together with a remedy."""
     assert any(instead in complaint for complaint in check([module(name, text)]))
 
 
@@ -93,8 +93,8 @@ GOOD: list[tuple[Check, str, str]] = [
 
 
 @pytest.mark.parametrize(("check", "name", "text"), GOOD)
-def test_a_good_module_passes(check: Check, name: str, text: str) -> None:
-    """No rule forbids what is meant to be done."""
+def test_allowed_code_is_accepted(check: Check, name: str, text: str) -> None:
+    """No rule reports the alternative that it recommends."""
     assert not list(check([module(name, text)]))
 
 
@@ -110,8 +110,8 @@ def test_a_good_module_passes(check: Check, name: str, text: str) -> None:
         ("wire/x.py", "def f():\n" + "    print()\n" * 51, "PLR0915"),
     ],
 )
-def test_ruff_finds_a_bad_line(path: str, text: str, rule: str) -> None:
-    """Each library that needs care has one importer, and only commands talk to a terminal."""
+def test_ruff_reports_violations(path: str, text: str, rule: str) -> None:
+    """Ruff rejects restricted imports outside their owner, stray prints and overlong functions."""
     command = [sys.executable, "-m", "ruff", "check", "--output-format=concise"]
     found = subprocess.run(
         [*command, "--stdin-filename", path, "-"],
@@ -124,10 +124,8 @@ def test_ruff_finds_a_bad_line(path: str, text: str, rule: str) -> None:
     assert f" {rule} " in found.stdout
 
 
-def test_import_linter_finds_a_wrong_direction(tmp_path: Path) -> None:
-    """What is imported: wire <- router <- client <- cluster, and wire <- node <- cluster; the pure
-    rooms of a node do no I/O, and look at no clock.
-    """
+def test_import_linter_reports_violations(tmp_path: Path) -> None:
+    """Import-linter rejects imports from a higher layer, and I/O or clocks in the pure packages."""
     bad = {
         "wire/slots": "from mailraft.router import x",
         "router/core/ring": "from mailraft import client",
@@ -156,8 +154,8 @@ def test_import_linter_finds_a_wrong_direction(tmp_path: Path) -> None:
     assert not missed, found.stdout + found.stderr
 
 
-def test_a_test_does_not_keep_a_module_alive() -> None:
-    """Code that only its own test uses is dead."""
+def test_module_used_only_by_tests_is_dead() -> None:
+    """A module that only its own test imports is reported as dead code."""
     used = module("mailraft.node.used", "x = 1")
     user = module("examples.demo", "from mailraft.node.used import x")
     test = module("tests.unit.test_used", "from mailraft.node import used")
@@ -165,8 +163,8 @@ def test_a_test_does_not_keep_a_module_alive() -> None:
     assert list(tidy.dead_modules([used, test]))
 
 
-def test_a_package_without_modules_is_found() -> None:
-    """A listed package whose folder went away is found."""
+def test_listed_package_without_modules_is_reported() -> None:
+    """A package that is listed in pyproject.toml but has no modules is reported."""
     assert any("remove it" in complaint for complaint in tidy.unlisted_packages([], ["mailraft.x"]))
 
 
@@ -179,19 +177,19 @@ def test_a_package_without_modules_is_found() -> None:
         "https://" + "py" + "pi.org/simple",
     ],
 )
-def test_traces_of_a_machine_are_found(text: str) -> None:
-    """A path of somebody's machine or a package host is found, with its line."""
+def test_machine_specific_text_is_reported(text: str) -> None:
+    """A home directory path or a package index URL is reported with its line number."""
     (complaint,) = tidy.own_machine({"docs/x.md": f"one\n{text}\n"})
     assert complaint.startswith("docs/x.md:2:")
 
 
-def test_a_note_to_self_is_found() -> None:
-    """Unfinished work is found in any text, with its line."""
+def test_unfinished_work_marker_is_reported() -> None:
+    """A marker for unfinished work is reported in any text file, but a variable name is not."""
     assert len(list(tidy.unfinished({"a.proto": "// TO" + "DO: later", "b.py": "todo = []"}))) == 1
 
 
 def test_the_changelog_records_each_release() -> None:
-    """Each version has one release mark, which buf breaking and the upgrade tests look up."""
+    """Each version in the changelog has one release marker, which compatibility checks look up."""
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
     headings = re.findall(r"^## \[(\d\S*)\]", changelog, re.MULTILINE)
     marks = re.findall(r"^<!-- release (\S+) commit: .+ -->$", changelog, re.MULTILINE)

@@ -13,26 +13,26 @@ NEW = f"<!-- release 0.2.0 commit: {PENDING} -->"
 
 
 def test_a_release_is_known_once_its_commit_is_entered() -> None:
-    """A release made but not yet entered is not compared with: the one before it is."""
+    """A release whose commit is still pending is skipped, and the previous release is used."""
     changelog = f"# Changelog\n\n## [0.2.0]\n\n{NEW}\n\n## [0.1.0]\n\n{OLD}\n"
     assert releases.releases(changelog) == [Release("0.2.0", None), Release("0.1.0", "a" * 40)]
     assert releases.last_released(changelog) == Release("0.1.0", "a" * 40)
     assert releases.last_released(NEW) is None
 
 
-def test_a_short_hash_is_refused() -> None:
-    """A mark that names no full commit is an error, not a release without one."""
+def test_short_hash_is_rejected() -> None:
+    """A release marker without a full commit hash is an error, and is not treated as pending."""
     with pytest.raises(ValueError, match=r"0\.1\.0"):
         releases.releases("<!-- release 0.1.0 commit: abc123 -->")
 
 
 def test_the_real_changelog_is_read() -> None:
-    """The first release stays known for ever."""
+    """The real CHANGELOG.md can be parsed, and its oldest release is 0.1.0."""
     assert releases.releases(releases.CHANGELOG.read_text("utf-8"))[-1].version == "0.1.0"
 
 
 def test_lock_entries_keep_their_hashes() -> None:
-    """What is installed before the rest is checked against the same hashes."""
+    """Entries that are extracted from the lock file keep their hashes, and unknown names fail."""
     wheel = "wheel==2 \\\n    --hash=sha256:11 \\\n    --hash=sha256:22\n"
     lock = f"a==1 \\\n    --hash=sha256:00\n    # via b\n{wheel}z==3\n"
     assert lock_entries.entries(lock, ["wheel"]) == wheel
@@ -41,13 +41,13 @@ def test_lock_entries_keep_their_hashes() -> None:
 
 
 def test_the_real_lock_pins_the_build_tools() -> None:
-    """`make venv` builds with exact versions."""
+    """The lock file pins exact versions of the build tools that `make venv` uses."""
     lock = lock_entries.LOCK.read_text("utf-8")
     assert lock_entries.entries(lock, ["setuptools", "wheel"]).count("==") == 2
 
 
-def test_what_an_install_needs_is_selected() -> None:
-    """With extras come theirs, and what those need, but nothing of the tests."""
+def test_required_packages_are_selected() -> None:
+    """Selecting extras includes their transitive dependencies, but no test-only packages."""
     pyproject = """
 [project]
 name = "us"
@@ -75,7 +75,7 @@ test = ["us[node]", "check"]
 
 
 def test_the_real_install_is_complete() -> None:
-    """What a node's packages say that they need is among what deploy/install.sh installs."""
+    """The packages that deploy/install.sh installs include every dependency that they declare."""
     lock, pyproject = (
         path.read_text("utf-8") for path in (lock_entries.LOCK, lock_entries.PYPROJECT)
     )
@@ -85,7 +85,7 @@ def test_the_real_install_is_complete() -> None:
         try:
             requirements = [Requirement(each) for each in metadata.requires(name) or []]
         except metadata.PackageNotFoundError:
-            continue  # of another platform
+            continue  # The package is for another platform.
         for each in requirements:
             if each.marker is None or each.marker.evaluate({"extra": ""}):
                 assert canonicalize_name(each.name) in names, f"{name} needs {each}"

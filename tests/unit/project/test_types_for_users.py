@@ -1,4 +1,4 @@
-"""Type checkers of people who install the project from a checkout."""
+"""Tests that users who install mailraft from a checkout get its type annotations."""
 
 from __future__ import annotations
 
@@ -25,8 +25,10 @@ async def send(mail: AsyncClient) -> str:
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("build", ["build_wheel", "build_editable"])
-def test_a_misspelt_argument_is_seen(tmp_path: Path, build: str) -> None:
-    """After `pip install .` and `pip install -e .` mypy knows the client's names and types."""
+def test_misspelled_argument_is_a_type_error(tmp_path: Path, build: str) -> None:
+    """After `pip install .` or `pip install -e .`, mypy detects a misspelled argument of the
+    client.
+    """
     tree, site = tmp_path / "tree", tmp_path / "site"
     skipped = shutil.ignore_patterns("__pycache__")
     for room in ROOMS:
@@ -48,7 +50,7 @@ def test_a_misspelt_argument_is_seen(tmp_path: Path, build: str) -> None:
         text=True,
         check=False,
     )
-    # Others are about packages without types of their own, in folders that MYPYPATH names.
+    # The other lines concern untyped packages in the directories of MYPYPATH.
     found = [line for line in done.stdout.splitlines() if line.startswith("program.py:")]
     (error,) = [line for line in found if "error:" in line]
     assert 'Unexpected keyword argument "akc" for "deliver"' in error

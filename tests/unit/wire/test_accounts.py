@@ -1,4 +1,4 @@
-"""Patterns of accounts: what they match, how a certificate says them."""
+"""Tests of account patterns in certificates, and of filtering requests by them."""
 
 from __future__ import annotations
 
@@ -22,30 +22,30 @@ from mailraft.wire.server.accounts import Accounts
         ("jürgen/*", ["jürgen/1"], ["jurgen/1"]),
     ],
 )
-def test_one_star_stands_for_anything(pattern: str, matching: list[str], others: list[str]) -> None:
-    """And nothing else has a meaning of its own. A certificate says it, whatever is in it."""
+def test_star_matches_any_text(pattern: str, matching: list[str], others: list[str]) -> None:
+    """In an account pattern only `*` is special, and every pattern survives encoding as a URI."""
     limited = accounts.of_uris([accounts.uri_of(pattern), "spiffe://other/of/nobody"])
     assert limited == Accounts((pattern,))
     assert [each for each in matching if each not in limited] == []
     assert [each for each in others if each in limited] == []
 
 
-def test_without_patterns_all_accounts_are_meant() -> None:
-    """Foreign URIs of a certificate change nothing in that."""
+def test_no_patterns_allow_all_accounts() -> None:
+    """A certificate without account patterns allows all accounts, even if it has other URIs."""
     everybody = accounts.of_uris(["https://example.org/x"])
     assert not everybody.limited
     assert "anybody" in everybody
 
 
 @pytest.mark.parametrize("uri", ["", "a*b*", "%ff", "x" * 256, "*" * 2])
-def test_what_is_no_pattern_does_not_open_all_accounts(uri: str) -> None:
-    """It is an error of the certificate."""
+def test_invalid_pattern_is_rejected(uri: str) -> None:
+    """An invalid account pattern raises an error instead of allowing all accounts."""
     with pytest.raises(ValueError, match=r"."):
         accounts.of_uris([accounts.URI_PREFIX + uri])
 
 
-def test_a_request_of_nobodys_account_passes_only_where_it_tells_of_none() -> None:
-    """The map of the cluster does; a list of accounts does not."""
+def test_request_without_account_must_be_account_independent() -> None:
+    """A limited certificate may fetch the cluster map, but may not list all accounts."""
     limited = Accounts(("a",))
     asked = cluster_pb2.GetClusterMapRequest()
     path = "/mailraft.v1.ClusterService/GetClusterMap"
@@ -58,9 +58,9 @@ def test_a_request_of_nobodys_account_passes_only_where_it_tells_of_none() -> No
         )
 
 
-def test_what_is_left_of_a_request_is_the_request_without_the_rest() -> None:
-    """Of a batch in a batch a delivery to anybody else is refused whole; the request itself, which
-    others may hold, is not changed.
+def test_forbidden_batch_items_are_removed() -> None:
+    """A batched delivery with a forbidden recipient is denied, and the original request is
+    unchanged.
     """
     limited = Accounts(("a*",))
     two = [delivery_pb2.Recipient(account_id=each) for each in ("a1", "b1")]

@@ -1,4 +1,4 @@
-"""Admission: so many calls at once and no more; who comes later is told when to come back."""
+"""Tests of admission control, which rejects calls above a concurrency limit with a retry delay."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _same(data: bytes) -> bytes:
 
 
 class Service:
-    """Calls that stay open until they are let go."""
+    """A fake gRPC service whose calls stay open until the test releases them."""
 
     def __init__(self) -> None:
         self.let_go = asyncio.Event()
@@ -48,7 +48,7 @@ class Service:
 
 @asynccontextmanager
 async def served(admission: Admission) -> AsyncIterator[tuple[Service, grpc.aio.Channel]]:
-    """A server that has it."""
+    """Run a server with the given admission control, and yield its service and a channel to it."""
     interceptor = Interceptor(lambda _: None, Callers(CallerLimits()), admission=admission)
     service, server = Service(), grpc.aio.server(interceptors=[interceptor])
     for name in (API, PEERS):
@@ -67,13 +67,15 @@ async def served(admission: Admission) -> AsyncIterator[tuple[Service, grpc.aio.
 
 
 async def until(reached: Callable[[], bool]) -> None:
-    """Return when it is so."""
+    """Wait until a condition is true."""
     while not reached():  # noqa: ASYNC110 - the server has no event for it
         await asyncio.sleep(0.01)
 
 
-async def test_calls_above_the_bound_are_refused_at_once_with_a_delay() -> None:
-    """OVERLOADED, spread over time; what is in stays in, and makes room when it is done."""
+async def test_calls_above_the_limit_are_rejected_with_a_delay() -> None:
+    """Excess calls get OVERLOADED with varying delays, and admitted calls finish and free their
+    slots.
+    """
     admission = Admission(2, 1)
     async with served(admission) as (service, channel), asyncio.timeout(5):
         call: Any = channel.unary_unary(f"/{API}/Unary", _same, _same)
@@ -96,8 +98,10 @@ async def test_calls_above_the_bound_are_refused_at_once_with_a_delay() -> None:
         assert (admission.calls, admission.refused) == (0, 20)
 
 
-async def test_streams_have_a_bound_of_their_own_and_nodes_have_none() -> None:
-    """Streams that stay open take no place of calls; what nodes tell each other passes."""
+async def test_streams_have_a_separate_limit_and_peers_have_none() -> None:
+    """Open streams do not use the slots of unary calls, and calls between nodes are never
+    limited.
+    """
     admission = Admission(1, 1)
     async with served(admission) as (_, channel), asyncio.timeout(5):
         streams: Any = channel.unary_stream(f"/{API}/Stream", _same, _same)
@@ -117,9 +121,10 @@ async def test_streams_have_a_bound_of_their_own_and_nodes_have_none() -> None:
         await until(lambda: not admission.streams and not admission.calls)
 
 
-def test_many_who_come_back_as_told_are_few_at_a_time() -> None:
-    """Callers that are always refused, on a clock of our own: a hundred times as many are refused
-    ten times as often, up to the longest delay; and one alone comes back soon.
+def test_retry_delays_bound_the_rejection_rate() -> None:
+    """If callers respect the retry delay, 100 times as many cause only 10 times the rejections.
+
+    This holds up to the maximum delay. A single rejected caller receives a short delay.
     """
 
     def refusals_a_second(callers: int) -> float:
@@ -128,7 +133,7 @@ def test_many_who_come_back_as_told_are_few_at_a_time() -> None:
         heapq.heapify(waiting)
         while now_s < 40:
             now_s, number = waiting[0]
-            if now_s < 20:  # until it has settled
+            if now_s < 20:  # Ignore the time until the rate has settled.
                 admission.refused = 0
             delay_s = admission.retry_after_ms() / 1000
             heapq.heapreplace(waiting, (now_s + delay_s, number))

@@ -1,4 +1,4 @@
-"""The audit log: what a line says, that a flood of refusals is cut short, and that no action is."""
+"""Tests of the audit log's format, and of its rate limit, which applies only to denied calls."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ REFUSED = Decision(METHOD, None, "ipv4:127.0.0.1:5000", "no certificate was show
 
 
 class Clock:
-    """Goes when told."""
+    """A fake monotonic clock that the test advances manually."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0
@@ -33,8 +33,8 @@ def _lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text("utf-8").splitlines()]
 
 
-def test_a_line_says_who_did_what_from_where(tmp_path: Path) -> None:
-    """And of a refusal why; the file is its owner's, and what was in it stays."""
+def test_line_has_caller_method_and_peer(tmp_path: Path) -> None:
+    """Lines are appended to a private file, with the caller, method, peer and any denial reason."""
     path = tmp_path / "audit.jsonl"
     AuditLog(path).record(ALLOWED)
     AuditLog(path).record(REFUSED)
@@ -57,15 +57,17 @@ def test_a_line_says_who_did_what_from_where(tmp_path: Path) -> None:
 
 
 def test_a_name_cannot_forge_a_line(tmp_path: Path) -> None:
-    """Whatever is in a certificate's name, it stays one line."""
+    """A certificate name with quotes and newlines cannot inject a second line."""
     path = tmp_path / "audit.jsonl"
     AuditLog(path).record(Decision(METHOD, Principal(Role.SERVICE, 'x"}\n{"a'), "peer", "why"))
     (line,) = _lines(path)
     assert line["caller"] == 'service/x"}\n{"a'
 
 
-def test_a_flood_is_counted_and_actions_are_not_left_out(tmp_path: Path) -> None:
-    """At most so many refusals a second; the next line tells how many there were besides."""
+def test_only_denials_are_rate_limited(tmp_path: Path) -> None:
+    """Denials beyond the rate limit are counted in the next line, and allowed calls are all
+    written.
+    """
     path, clock = tmp_path / "audit.jsonl", Clock()
     audit = AuditLog(path, now_s=clock)
     for _ in range(REFUSALS_PER_S + 7):
@@ -80,14 +82,14 @@ def test_a_flood_is_counted_and_actions_are_not_left_out(tmp_path: Path) -> None
     for _ in range(REFUSALS_PER_S):
         audit.record(REFUSED)
     assert len(_lines(path)) == 3.5 * REFUSALS_PER_S
-    clock.now_s += 3600.0  # what was not used is not saved up
+    clock.now_s += 3600.0  # Unused capacity does not accumulate.
     for _ in range(2 * REFUSALS_PER_S):
         audit.record(REFUSED)
     assert len(_lines(path)) == 4.5 * REFUSALS_PER_S
 
 
-def test_a_file_that_was_moved_aside_is_begun_anew(tmp_path: Path) -> None:
-    """So logrotate needs to tell nobody."""
+def test_rotated_file_is_recreated(tmp_path: Path) -> None:
+    """The audit file is created again after it is moved, so logrotate need not send a signal."""
     path = tmp_path / "audit.jsonl"
     audit = AuditLog(path)
     audit.record(ALLOWED)
@@ -96,16 +98,16 @@ def test_a_file_that_was_moved_aside_is_begun_anew(tmp_path: Path) -> None:
     assert [each["outcome"] for each in _lines(path)] == ["refused"]
 
 
-def test_a_disk_that_takes_nothing_fails_no_call(
+def test_write_error_does_not_fail_the_call(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It is in the log of the process."""
+    """An error writing the audit file is reported in the process log instead of being raised."""
     AuditLog(tmp_path / "absent" / "audit.jsonl").record(ALLOWED)
-    assert "takes no line: No such file or directory" in caplog.text
+    assert "cannot write to the audit log: No such file or directory" in caplog.text
 
 
-def test_without_a_file_it_is_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    """As fields of a line."""
+def test_process_log_is_used_without_a_file(caplog: pytest.LogCaptureFixture) -> None:
+    """Without an audit file, each entry becomes a structured line in the process log."""
     with caplog.at_level(logging.WARNING):
         AuditLog(None).record(REFUSED)
     (record,) = caplog.records

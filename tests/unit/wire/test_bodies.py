@@ -1,4 +1,4 @@
-"""Bodies as they are stored: what was packed once can be opened for ever."""
+"""Tests of the storage format of message bodies, which must stay readable in every release."""
 
 import hashlib
 
@@ -11,8 +11,8 @@ DICTIONARIES = (bodies.NO_DICTIONARY, bodies.MAIL_DICTIONARY)
 
 
 def test_the_mail_dictionary_never_changes() -> None:
-    """Every body that was stored with it needs these very bytes. A better one has another number
-    and a file of its own.
+    """The mail dictionary is unchanged, because every body that was stored with it needs these
+    bytes.
     """
     assert hashlib.sha256(bodies.mail_dictionary()).hexdigest() == (
         "8e431a533f9268683313de3368920b8c70e4e9f0c924c6519b12de583c855e93"
@@ -25,16 +25,16 @@ def test_the_mail_dictionary_never_changes() -> None:
 
 @pytest.mark.parametrize("dictionary", DICTIONARIES)
 @pytest.mark.parametrize("raw", [b"x", MAIL, bytes(range(256)), MAIL * 1_000])
-def test_packed_bodies_open_to_what_was_packed(raw: bytes, dictionary: int) -> None:
-    """Whatever they were packed with, which they say themselves."""
+def test_stored_bodies_round_trip(raw: bytes, dictionary: int) -> None:
+    """A stored body decodes to the original message with any dictionary, which its header names."""
     packed = bodies.pack(raw, dictionary)
     assert bodies.unpack(packed, len(raw)) == raw
     assert bodies.unpack(bodies.pack_zstd(bodies.compress(raw, dictionary), dictionary), len(raw))
     bodies.check(packed)
 
 
-def test_the_dictionary_pays_for_small_mail() -> None:
-    """That is what it is there for. Large bodies do without."""
+def test_dictionary_shrinks_small_messages() -> None:
+    """The dictionary makes small messages much smaller, and is not used for large ones."""
     plain, small = (len(bodies.pack(MAIL, dictionary)) for dictionary in DICTIONARIES)
     assert small < 0.7 * plain
     assert bodies.suited(1, bodies.MAIL_DICTIONARY_BYTES_MAX) == bodies.MAIL_DICTIONARY
@@ -42,16 +42,16 @@ def test_the_dictionary_pays_for_small_mail() -> None:
     assert bodies.suited(0, 10) == bodies.NO_DICTIONARY
 
 
-def test_a_reader_gets_no_frame_that_it_cannot_open() -> None:
-    """Without the dictionary it is sent the bytes themselves."""
+def test_reader_gets_only_frames_it_can_decompress() -> None:
+    """A zstd frame is not returned to a reader that lacks its dictionary."""
     packed = bodies.pack(MAIL, bodies.MAIL_DICTIONARY)
     assert bodies.zstd_payload(packed) is None
     assert bodies.zstd_payload(packed, 1) == (packed[bodies.HEADER_BYTES :], 1)
     assert bodies.zstd_payload(bodies.pack(b"x"), 1) is None
 
 
-def test_what_is_not_known_here_is_refused() -> None:
-    """A codec or a dictionary of a later version is never opened as something else."""
+def test_unknown_or_corrupt_format_is_rejected() -> None:
+    """An unknown codec or dictionary, a truncated body or a wrong size raises BodyCorruptError."""
     packed = bodies.pack(MAIL, bodies.MAIL_DICTIONARY)
     later = bytes((packed[0], 3)) + packed[2:]
     for wrong in (later, packed[:-1], packed[:5]):

@@ -1,4 +1,4 @@
-"""What one caller may take, on a clock of the test's."""
+"""Tests of the per-caller rate and concurrency limits, with a fake clock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ADA, BOB = Principal(Role.SERVICE, "ada"), Principal(Role.OPERATOR, "bob")
 
 
 class Clock:
-    """Seconds, as told."""
+    """A fake monotonic clock that the test advances manually."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -27,22 +27,22 @@ class Clock:
 
 @pytest.fixture
 def clock() -> Clock:
-    """At some time."""
+    """Return a fake clock that starts at an arbitrary time."""
     return Clock()
 
 
 @pytest.fixture
 def all_of_them(clock: Clock) -> Callers:
-    """The callers of a process."""
+    """Return a per-caller limiter with low limits and the fake clock."""
     return Callers(LIMITS, now=clock)
 
 
 @pytest.mark.parametrize(("what", "per_s"), [("calls", 10), ("recipients", 100), ("bytes", 1_000)])
-def test_a_rate_passes_bursts_and_bounds_what_goes_on(
+def test_rate_limit_allows_bursts_and_bounds_sustained_load(
     all_of_them: Callers, clock: Clock, what: str, per_s: int
 ) -> None:
-    """Twice a second's worth at once; over a minute no more than comes in; and another caller
-    notices nothing.
+    """A caller gets a burst of two seconds and then the configured rate, without affecting
+    others.
     """
     ada = all_of_them.share(ADA)
     taken, delays_ms = 0, []
@@ -60,8 +60,10 @@ def test_a_rate_passes_bursts_and_bounds_what_goes_on(
     all_of_them.take(all_of_them.share(BOB), what, per_s)
 
 
-def test_one_that_takes_much_at_once_waits_as_long(all_of_them: Callers, clock: Clock) -> None:
-    """A request that is larger than the bucket passes, and is paid for."""
+def test_oversized_request_delays_the_next(all_of_them: Callers, clock: Clock) -> None:
+    """A request larger than the token bucket is allowed, and later requests wait for the
+    deficit.
+    """
     ada = all_of_them.share(ADA)
     all_of_them.take(ada, "bytes", 12_000)
     with pytest.raises(errors.RateLimitedError):
@@ -73,8 +75,10 @@ def test_one_that_takes_much_at_once_waits_as_long(all_of_them: Callers, clock: 
     all_of_them.take(ada, "bytes", 1)
 
 
-def test_what_is_open_is_bounded_for_each(all_of_them: Callers) -> None:
-    """Calls and streams apart; what ends makes room."""
+def test_concurrency_is_limited_per_caller(all_of_them: Callers) -> None:
+    """Each caller has separate limits for open calls and streams, and closing one frees its
+    slot.
+    """
     ada, bob = all_of_them.share(ADA), all_of_them.share(BOB)
     for streaming, most in ((False, 3), (True, 2)):
         opened = [all_of_them.open(ada, streaming=streaming) for _ in range(most)]
@@ -87,10 +91,10 @@ def test_what_is_open_is_bounded_for_each(all_of_them: Callers) -> None:
         all_of_them.open(ada, streaming=streaming).close()
 
 
-def test_requests_in_memory_are_bounded_in_all_and_for_each(
+def test_request_memory_is_limited_overall_and_per_caller(
     all_of_them: Callers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever came of them, they are counted no longer when they are served."""
+    """Request bytes in memory are limited per caller and in total, and are released on close."""
     monkeypatch.setattr(callers, "HELD_BYTES_MAX", 100)
     monkeypatch.setattr(callers, "HELD_BYTES_OF_ONE_MAX", 60)
     ada, bob = all_of_them.share(ADA), all_of_them.share(BOB)
@@ -107,18 +111,16 @@ def test_requests_in_memory_are_bounded_in_all_and_for_each(
     assert all_of_them.held_bytes == ada.held_bytes == bob.held_bytes == 0  # type: ignore[union-attr]
 
 
-def test_members_of_the_cluster_have_no_share(all_of_them: Callers) -> None:
-    """Nor has anybody without a certificate, whom nobody can tell from another."""
+def test_nodes_and_routers_are_exempt(all_of_them: Callers) -> None:
+    """Nodes, routers and callers without a certificate are exempt from the per-caller limits."""
     for caller in (Principal(Role.NODE, "node-1"), Principal(Role.ROUTER, "router"), None):
         assert all_of_them.share(caller) is None
     all_of_them.take(None, "calls", 1_000_000)
     assert all_of_them.pause_s(None, 1_000_000) == 0.0
 
 
-def test_callers_that_are_gone_are_forgotten(
-    all_of_them: Callers, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Not those that have something open."""
+def test_idle_callers_are_evicted(all_of_them: Callers, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The table of callers evicts idle callers, but keeps those that have open calls."""
     monkeypatch.setattr(callers, "CALLERS_KEPT", 10)
     ada = all_of_them.share(ADA)
     all_of_them.open(ada, streaming=False)
@@ -128,8 +130,8 @@ def test_callers_that_are_gone_are_forgotten(
     assert all_of_them.share(ADA) is ada
 
 
-def test_a_stream_waits_instead(all_of_them: Callers) -> None:
-    """For as long as what it brought takes to come in again."""
+def test_stream_is_throttled_instead_of_rejected(all_of_them: Callers) -> None:
+    """A stream above the byte rate pauses until the token bucket has recovered."""
     ada = all_of_them.share(ADA)
     assert all_of_them.pause_s(ada, 2_000) == 0.0
     assert all_of_them.pause_s(ada, 3_000) == pytest.approx(3.0)

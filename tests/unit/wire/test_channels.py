@@ -1,4 +1,4 @@
-"""Channels that are kept, and opened anew when certificates are changed."""
+"""Tests that cached gRPC channels are reused, and are replaced when the certificates change."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mailraft.wire.credentials import Credentials
 
 
 async def test_a_channel_lasts_as_long_as_its_certificate(tmp_path: Path) -> None:
-    """While files are being changed the old one goes on; then each address gets a new one."""
+    """A channel is reused while a certificate file is missing, and is replaced after a rotation."""
     authority.ensure(tmp_path, authority.names_of([]))
     channels = Channels(Credentials(tmp_path, "client"))
     first = channels.to("127.0.0.1:1")

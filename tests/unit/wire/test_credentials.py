@@ -1,4 +1,4 @@
-"""TLS: who gets in, and where plain text may go."""
+"""Tests of mutual TLS, of the loopback restriction on plaintext, and of keepalive."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from mailraft.wire.credentials import (
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The certificates of a small cluster."""
+    """Return a directory with the certificates of a one-node cluster."""
     made = tmp_path_factory.mktemp("certs")
     authority.ensure(made, authority.names_of([1]))
     return made
 
 
 async def echo_server(credentials: Any) -> tuple[grpc.aio.Server, str]:
-    """A server with one call."""
+    """Start a server with a single echo RPC, and return it with its address."""
 
     async def echo(request: bytes, _: Any) -> bytes:
         return request
@@ -52,16 +52,20 @@ async def echo_server(credentials: Any) -> tuple[grpc.aio.Server, str]:
     return server, f"127.0.0.1:{port}"
 
 
-async def test_a_client_with_a_certificate_gets_in(folder: Path) -> None:
-    """Mutual TLS, whatever address the node has."""
+async def test_client_with_certificate_can_connect(folder: Path) -> None:
+    """A client with a certificate from the cluster's CA connects, regardless of the node's
+    address.
+    """
     server, address = await echo_server(Credentials(folder, "node-1"))
     async with open_channel(address, Credentials(folder, "client")) as channel:
         assert await channel.unary_unary("/x.Y/Echo", bytes, bytes)(b"hello") == b"hello"
     await server.stop(None)
 
 
-async def test_nobody_gets_in_without_one(folder: Path, tmp_path: Path) -> None:
-    """Neither without a certificate, nor with one of another authority, nor in plain text."""
+async def test_client_without_valid_certificate_cannot_connect(
+    folder: Path, tmp_path: Path
+) -> None:
+    """A client cannot connect without a certificate, with one from another CA, or in plaintext."""
     server, address = await echo_server(Credentials(folder, "node-1"))
     authority.ensure(tmp_path, authority.names_of([1]))
     (tmp_path / "ca.pem").write_bytes((folder / "ca.pem").read_bytes())
@@ -80,16 +84,16 @@ async def test_nobody_gets_in_without_one(folder: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.9.9.9:1", "localhost:1", "[::1]:1"])
-def test_plain_text_on_the_own_machine(address: str) -> None:
-    """Loopback addresses are allowed when asked for."""
+def test_plaintext_is_allowed_on_loopback(address: str) -> None:
+    """A plaintext channel can be opened to a loopback address."""
     open_sync_channel(address, Insecure()).close()
 
 
 @pytest.mark.parametrize(
     "address", ["10.0.0.1:1", "0.0.0.0:1", "[::]:1", "mail.example.org:1", "localhost.evil:1"]
 )
-async def test_plain_text_goes_nowhere_else(address: str) -> None:
-    """Not to another machine, and not open to others."""
+async def test_plaintext_is_rejected_elsewhere(address: str) -> None:
+    """Plaintext channels and listeners are rejected for every address that is not loopback."""
     with pytest.raises(InsecureAddressError):
         open_channel(address, Insecure())
     with pytest.raises(InsecureAddressError):
@@ -98,8 +102,8 @@ async def test_plain_text_goes_nowhere_else(address: str) -> None:
         add_port(grpc.aio.server(), address, Insecure())
 
 
-async def test_a_taken_port_is_an_error() -> None:
-    """Two processes never share a port without a word."""
+async def test_port_in_use_is_an_error() -> None:
+    """Listening on a port that is in use raises an error, instead of silently sharing the port."""
     server, address = await echo_server(Insecure())
     second = grpc.aio.server(options=list(SERVER_OPTIONS))
     with pytest.raises(CannotListenError):
@@ -107,7 +111,7 @@ async def test_a_taken_port_is_an_error() -> None:
     await server.stop(None)
 
 
-# As CHANNEL_OPTIONS and SERVER_OPTIONS, but with times that a test can wait for.
+# The test replaces the keepalive times of CHANNEL_OPTIONS with this short time.
 SHORT_MS = 200
 SERVER = """
 import time
@@ -129,15 +133,15 @@ time.sleep(30)
 
 
 def shortened(options: Any) -> dict[str, Any]:
-    """The options that say how soon silence is noticed."""
+    """Return the keepalive options from a list of gRPC options, with short times."""
     return {
         name: SHORT_MS for name, value in options if value in {KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS}
     }
 
 
-async def test_a_host_that_falls_silent_is_noticed() -> None:
-    """After both times of keepalive, also by a stream that has had nothing to tell for long: its
-    connection is there and nobody answers, as when a host is frozen or cut off.
+async def test_unresponsive_host_is_detected() -> None:
+    """Keepalive fails an idle stream whose server is frozen, although its connection is still
+    open.
     """
     pipe = asyncio.subprocess.PIPE
     peer = await asyncio.create_subprocess_exec(sys.executable, "-c", SERVER, stdout=pipe)
@@ -162,7 +166,7 @@ async def test_a_host_that_falls_silent_is_noticed() -> None:
 
 
 def test_every_connection_has_the_same_options() -> None:
-    """Both ends notice silence alike, and all channels are opened in one place."""
+    """Clients and servers use the same keepalive options, and only one module opens channels."""
     assert shortened(CHANNEL_OPTIONS).items() <= shortened(SERVER_OPTIONS).items()
     opening = {each.path for each in tidy.modules() if "secure_channel(" in each.text}
     assert {path for path in opening if not path.startswith(("tests/", "bench/"))} == {

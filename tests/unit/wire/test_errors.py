@@ -1,4 +1,4 @@
-"""Errors: one class a reason, its code as the API says, and unchanged over the wire."""
+"""Tests that each error reason has one class with the right code, and survives a gRPC call."""
 
 from __future__ import annotations
 
@@ -46,13 +46,15 @@ ODD_NAMES = {"INTERNAL_ERROR": "InternalError", "NOT_IMPLEMENTED": "Unimplemente
 
 
 def classes() -> list[type[errors.MailraftError]]:
-    """Every class with a reason."""
+    """Return every exception class that has an error reason."""
     found = [each for each in vars(errors).values() if isinstance(each, type)]
     return [each for each in found if issubclass(each, errors.MailraftError) and each.reason]
 
 
 def test_every_reason_has_one_class_and_a_line_in_the_table() -> None:
-    """A reason that is added to error.proto is missed here until it has both."""
+    """Every reason in error.proto has exactly one exception class and one entry in this test's
+    table.
+    """
     numbers = sorted(each.reason for each in classes())
     assert numbers == sorted(set(error_pb2.ErrorReason.values()) - {0})
     assert len(TABLE) == len(numbers)
@@ -60,7 +62,9 @@ def test_every_reason_has_one_class_and_a_line_in_the_table() -> None:
 
 @pytest.mark.parametrize(("reason", "code"), TABLE)
 def test_a_reason_has_its_class_and_code(reason: str, code: str) -> None:
-    """The class is the reason in camel case; its base is of the code."""
+    """Each reason maps to the class of the same name, with the documented code and retry
+    behavior.
+    """
     error = errors.by_reason(error_pb2.ErrorReason.Value(f"ERROR_REASON_{reason}"))
     camel = "".join(word.capitalize() for word in reason.split("_")) + "Error"
     assert type(error) is getattr(errors, ODD_NAMES.get(reason, camel))
@@ -71,8 +75,10 @@ def test_a_reason_has_its_class_and_code(reason: str, code: str) -> None:
 
 
 @pytest.mark.parametrize("kind", classes(), ids=lambda kind: str(kind.__name__))
-def test_a_status_brings_the_same_error_back(kind: type[errors.MailraftError]) -> None:
-    """Reason, message, detail and delay survive the wire."""
+def test_error_round_trips_through_a_status(kind: type[errors.MailraftError]) -> None:
+    """The reason, message, detail, metadata and retry delay survive conversion to a status and
+    back.
+    """
     detail = kind.detail_type() if kind.detail_type else None
     error = kind("why", detail=detail, metadata={"max": "3"}, retry_after_ms=77)
     again = errors.from_status(error.to_status())
@@ -85,15 +91,15 @@ def test_a_status_brings_the_same_error_back(kind: type[errors.MailraftError]) -
 
 
 def test_bad_fields_are_named() -> None:
-    """As google.rpc.BadRequest."""
+    """The invalid fields of a BadFieldError are sent as google.rpc.BadRequest."""
     error = errors.BadFieldError(fields={"account_id": "empty", "page_size": "negative"})
     details = error.to_status().details
     assert any(each.TypeName() == "google.rpc.BadRequest" for each in details)
     assert errors.from_status(error.to_status()).fields == error.fields
 
 
-def test_numbers_of_a_refusal_fill_the_detail() -> None:
-    """By the names of the detail's fields; the rest stays in the metadata."""
+def test_metadata_fills_the_detail() -> None:
+    """Metadata entries named like fields of the detail fill it, and all stay in the metadata."""
     refused = errors.by_reason(
         error_pb2.ERROR_REASON_OVER_QUOTA, "full", {"used_bytes": 5, "max_bytes": "9", "x": 1}
     )
@@ -104,8 +110,10 @@ def test_numbers_of_a_refusal_fill_the_detail() -> None:
     assert limit.metadata == {"max": "3"}
 
 
-def test_a_reason_of_a_newer_server_has_the_class_of_its_code() -> None:
-    """The message stays, and so does the Status when it is passed on."""
+def test_unknown_reason_gets_the_class_of_its_code() -> None:
+    """An unknown reason from a newer server keeps its message, and its status is forwarded
+    unchanged.
+    """
     info = error_details_pb2.ErrorInfo(domain="mailraft", reason="MOON_NOT_FOUND")
     status = status_pb2.Status(code=5, message="no moon")
     packed = any_pb2.Any()
@@ -120,7 +128,7 @@ def test_a_reason_of_a_newer_server_has_the_class_of_its_code() -> None:
 
 
 async def test_an_error_crosses_a_grpc_call() -> None:
-    """abort() at one end, from_rpc_error() at the other, sync and aio alike."""
+    """An error that a server sends with abort() is restored by from_rpc_error() with its detail."""
     sent = errors.NotLeaderError(detail=error_pb2.NotLeader(shard=3, term=8))
 
     async def handler(_: bytes, context: Any) -> bytes:
@@ -142,8 +150,8 @@ async def test_an_error_crosses_a_grpc_call() -> None:
     assert error.detail == sent.detail
 
 
-async def test_what_grpc_says_itself_has_no_reason() -> None:
-    """A refused connection is UnavailableError and nothing more special."""
+async def test_transport_error_has_no_reason() -> None:
+    """A refused connection becomes a plain UnavailableError without a reason."""
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
         call: Any = channel.unary_unary("/x.Y/Call", bytes, bytes)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -154,7 +162,9 @@ async def test_what_grpc_says_itself_has_no_reason() -> None:
 
 
 def test_importing_errors_needs_no_more_than_the_base_install() -> None:
-    """No RocksDB, no Raft, no settings library."""
+    """Importing the errors and the dispatcher does not import RocksDB or other server
+    dependencies.
+    """
     code = (
         "import sys, mailraft.wire.errors, mailraft.router.aio.dispatch;"
         "heavy = {'rocksdict', 'pysyncobj', 'pydantic', 'grpc_health.v1', 'structlog'};"

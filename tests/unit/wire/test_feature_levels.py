@@ -1,4 +1,6 @@
-"""Feature levels: nothing reaches a node that would not understand it, and no level ever falls."""
+"""Tests that no node receives a feature that it does not support, and that levels never
+decrease.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +36,13 @@ from meta_driver import Meta, first_map, refused
 from seen_cluster import seen, silent
 from three_nodes import Nodes, until
 
-ZONE = "mailraft.v1.Node.zone"  # stands for what came later
+ZONE = "mailraft.v1.Node.zone"  # These names stand in for features of a later level.
 DRAINED = "mailraft.v1.NodeState.NODE_STATE_DRAINED"
 MOVES = "mailraft.v1.Settings.concurrent_moves"
 
 
 def old_map() -> cluster_pb2.ClusterMap:
-    """As 0.2.0 made it."""
+    """Return a cluster map as release 0.2.0 created it, without a feature level."""
     made = first_map()
     made.ClearField("feature_level")
     return made
@@ -48,19 +50,19 @@ def old_map() -> cluster_pb2.ClusterMap:
 
 @pytest.fixture
 def gated(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A field, a value of an enum and a setting came with level 2."""
+    """Pretend that one field, one enum value and one setting were added in feature level 2."""
     monkeypatch.setattr(feature_levels, "GATED", dict.fromkeys((ZONE, DRAINED, MOVES), 2))
     feature_levels._may_hold.cache_clear()
     yield
     feature_levels._may_hold.cache_clear()
 
 
-# ---- what a command needs
+# ---- The level that a command needs --------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("gated")
-def test_what_a_command_holds_decides_its_level() -> None:
-    """However deep it lies: a field that is set, an enum's value, a name in an update mask."""
+def test_command_content_determines_its_level() -> None:
+    """A nested field, an enum value or a name in an update mask raises the level of a command."""
     admit = meta_pb2.MetaCommand(admit_node=meta_pb2.AdmitNode(node=cluster_pb2.Node(name="n1")))
     assert feature_levels.level_of(admit) == 1
     admit.admit_node.node.zone = "z"
@@ -73,17 +75,21 @@ def test_what_a_command_holds_decides_its_level() -> None:
 
 
 @pytest.mark.usefixtures("gated")
-def test_a_command_of_a_later_level_waits_for_it() -> None:
-    """Refused below its level, with what to do; allowed at it."""
+def test_command_is_rejected_below_its_level() -> None:
+    """A command is rejected with upgrade instructions below its feature level, and allowed at
+    it.
+    """
     admit = meta_pb2.AdmitNode(node=cluster_pb2.Node(zone="z"))
-    with pytest.raises(errors.FeatureNotEnabledError, match=r"bring every node to 0\.3\.0"):
+    with pytest.raises(errors.FeatureNotEnabledError, match=r"upgrade every node to 0\.3\.0"):
         feature_levels.check(admit, 1)
     feature_levels.check(admit, 2)
 
 
 @pytest.mark.usefixtures("gated")
 async def test_a_node_proposes_nothing_above_the_level(tmp_path: Path) -> None:
-    """A leader refuses it before it has a place in the log, and goes on with the rest."""
+    """A leader rejects a command above the level before logging it, and keeps serving other
+    requests.
+    """
     nodes = Nodes(tmp_path)
     nodes.map.ClearField("feature_level")
     for number in (1, 2, 3):
@@ -104,11 +110,11 @@ async def test_a_node_proposes_nothing_above_the_level(tmp_path: Path) -> None:
             await nodes.stop(number)
 
 
-# ---- the meta group
+# ---- The meta group ------------------------------------------------------------------------------
 
 
 def test_a_level_is_enabled_once_and_never_falls() -> None:
-    """The map tells it under a new epoch; again changes nothing, lower is refused."""
+    """Enabling a level bumps the map's epoch once, is idempotent, and cannot lower the level."""
     meta = Meta(old_map())
     assert meta.map.feature_level == 0
     epoch = meta.map.epoch
@@ -120,21 +126,25 @@ def test_a_level_is_enabled_once_and_never_falls() -> None:
     assert meta.map.feature_level == 2
 
 
-def test_a_replica_that_does_not_understand_a_level_stops() -> None:
-    """It applies nothing that its peers would read otherwise."""
+def test_replica_stops_at_an_unsupported_level() -> None:
+    """A replica refuses to apply a command that enables a feature level above its own."""
     meta = Meta(old_map())
     with pytest.raises(UnknownFormatError, match="understands 4"):
         meta.run(enable_level=meta_pb2.EnableLevel(feature_level=5))
 
 
 def test_a_new_cluster_begins_at_the_level_of_its_version() -> None:
-    """All its nodes are of this version or a newer one; a map of 0.2.0 stays at the first."""
+    """A new cluster starts at this release's feature level, and a map from 0.2.0 stays at level
+    1.
+    """
     assert Meta(first_map()).map.feature_level == feature_levels.LEVEL
     assert Meta(old_map()).head.feature_level == 0
 
 
-def test_settings_that_came_later_are_told_from_their_level_on() -> None:
-    """A leader of 0.2.0 lets them change without a new epoch; so does a replica of this version."""
+def test_gated_setting_is_published_from_its_level() -> None:
+    """A gated setting reaches the map only when its level is enabled, to match replicas of
+    0.2.0.
+    """
     meta = Meta(old_map())
     epoch = meta.map.epoch
     assert not refused(meta.change("undelete_window_ms", undelete_window_ms=1_000))
@@ -143,11 +153,11 @@ def test_settings_that_came_later_are_told_from_their_level_on() -> None:
     assert (meta.map.epoch, meta.map.policy.undelete_window_ms) == (epoch + 1, 1_000)
 
 
-# ---- who may raise it
+# ---- Conditions for raising the level ------------------------------------------------------------
 
 
 def at_level_1(*levels: int) -> Observed:
-    """A cluster at level 1 whose nodes understand these."""
+    """Return the status of a cluster at level 1 whose nodes support the given feature levels."""
     told = seen()
     told.map.ClearField("feature_level")
     for number, level in enumerate(levels, 1):
@@ -157,21 +167,21 @@ def at_level_1(*levels: int) -> Observed:
 
 
 @pytest.mark.parametrize(("asked", "levels"), [(0, (2, 2, 2)), (2, (2, 2, 2)), (2, (2, 3, 2))])
-def test_what_all_nodes_understand_can_be_enabled(asked: int, levels: tuple[int, ...]) -> None:
-    """Asked by number, or for the highest."""
+def test_level_supported_by_all_nodes_can_be_enabled(asked: int, levels: tuple[int, ...]) -> None:
+    """A level that all nodes support can be enabled, by its number or as the highest one."""
     assert level_to_enable(at_level_1(*levels), asked) == 2
 
 
 @pytest.mark.parametrize("asked", [0, 2])
 def test_a_node_that_is_too_old_is_named(asked: int) -> None:
-    """Every one, with what it runs."""
+    """Finalizing fails with an error that names each node that is too old, with its release."""
     with pytest.raises(errors.FeatureNotEnabledError, match=r"n1 \(0\.2\.0, level 1\), n3") as told:
         level_to_enable(at_level_1(1, feature_levels.LEVEL, 1), asked)
     assert "n2" not in told.value.message
 
 
-def test_a_silent_node_is_in_the_way() -> None:
-    """What it would understand once it is back is not known. One that has left does not count."""
+def test_unreachable_node_blocks_finalizing() -> None:
+    """An unreachable node blocks raising the feature level, but a removed node does not."""
     there = silent(at_level_1(2, 2, 2), 3)
     with pytest.raises(errors.QuorumUnavailableError, match="n3"):
         level_to_enable(there, 0)
@@ -179,16 +189,18 @@ def test_a_silent_node_is_in_the_way() -> None:
     assert level_to_enable(there, 0) == 2
 
 
-def test_the_level_in_force_is_no_error() -> None:
-    """Finalize can be repeated, also while a node is away; above this version it is refused."""
+def test_finalizing_the_current_level_succeeds() -> None:
+    """Finalizing can be repeated even while a node is down, but not above this release's level."""
     assert level_to_enable(silent(seen(), 3), feature_levels.LEVEL) == feature_levels.LEVEL
     assert level_to_enable(seen(), 0) == feature_levels.LEVEL
     with pytest.raises(errors.FeatureNotEnabledError):
         level_to_enable(at_level_1(5, 5, 5), 5)
 
 
-def test_the_status_tells_levels_and_who_is_too_old() -> None:
-    """A node below the cluster's level is an alarm: its peers refuse it."""
+def test_status_reports_levels_and_outdated_nodes() -> None:
+    """The cluster status has each node's feature level, and an alarm for a node below the
+    cluster's.
+    """
     there = seen()
     assert overview(there).feature_level == feature_levels.LEVEL
     there.reports[2].feature_level, there.reports[2].version = 1, "0.2.0"
@@ -202,7 +214,7 @@ def test_the_status_tells_levels_and_who_is_too_old() -> None:
 
 
 class _Deciding:
-    """A meta group, and a controller that sees it, whose map changes behind the first look."""
+    """A fake meta group and controller whose cluster map changes after it is first read."""
 
     deadline_s = 1.0
 
@@ -216,7 +228,7 @@ class _Deciding:
         return replace(told)
 
     def check_leads(self) -> None:
-        """It does."""
+        """Do nothing, because this fake is always the leader."""
 
     async def propose(
         self, command: meta_pb2.MetaCommand, *, deadline_s: float
@@ -227,8 +239,10 @@ class _Deciding:
         return meta_pb2.MetaReply()
 
 
-async def test_finalize_counts_only_for_the_nodes_that_were_asked() -> None:
-    """A node that is admitted meanwhile changes the epoch: all are asked again."""
+async def test_finalize_rechecks_after_an_epoch_change() -> None:
+    """If the epoch changes while finalizing, as when a node is added, all nodes are checked
+    again.
+    """
     deciding = _Deciding()
     admin = Admin(cast(MetaGroup, deciding), cast(Controller, deciding), cast(Jobs, None))
     told = await admin.FinalizeUpgrade(admin_pb2.FinalizeUpgradeRequest(), cast(Call, deciding))
@@ -237,13 +251,15 @@ async def test_finalize_counts_only_for_the_nodes_that_were_asked() -> None:
     assert {each.enable_level.feature_level for each in deciding.commands} == {2}
 
 
-# ---- nodes that are too old
+# ---- Nodes that are too old ----------------------------------------------------------------------
 
 
-def test_a_folder_of_a_level_is_not_opened_below_it(
+def test_older_release_does_not_open_the_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What it may hold would be misread; it stays as it was for the right version."""
+    """A release below a data directory's feature level refuses to open it and leaves it
+    unchanged.
+    """
     store = Store.open(tmp_path, cluster_id="c", node=1)
     store.raise_feature_level(2)
     store.raise_feature_level(1)
@@ -257,8 +273,8 @@ def test_a_folder_of_a_level_is_not_opened_below_it(
     store.close()
 
 
-async def test_a_node_marks_its_folder_and_goes_by_the_mark(tmp_path: Path) -> None:
-    """Before it acts by the map of a level; a copy of the map without it does not take it back."""
+async def test_node_records_the_level_in_its_data_directory(tmp_path: Path) -> None:
+    """A node stores the feature level on disk, and keeps it when it restarts with an older map."""
     nodes = Nodes(tmp_path)
     await nodes.start(1)
     marked = nodes.store(1).feature_level
@@ -270,8 +286,8 @@ async def test_a_node_marks_its_folder_and_goes_by_the_mark(tmp_path: Path) -> N
     assert (marked, gone_by) == (feature_levels.LEVEL, feature_levels.LEVEL)
 
 
-def test_the_copy_of_the_map_can_be_read_by_the_version_before(tmp_path: Path) -> None:
-    """It would refuse a field that it does not know; the level stands in the folder's record."""
+def test_saved_map_is_readable_by_the_previous_release(tmp_path: Path) -> None:
+    """The saved cluster map omits the feature level, since older releases reject unknown fields."""
     file = tmp_path / FILE_NAME
     maps = ClusterMaps(first_map(), 1, file=file)
     assert maps.feature_level == feature_levels.LEVEL
@@ -285,8 +301,8 @@ def test_the_copy_of_the_map_can_be_read_by_the_version_before(tmp_path: Path) -
     assert again.feature_level == 2
 
 
-def test_a_map_of_a_later_level_is_refused(tmp_path: Path) -> None:
-    """With what to install: at start, and by a node that runs."""
+def test_map_with_a_higher_level_is_rejected(tmp_path: Path) -> None:
+    """A cluster map with an unsupported feature level is rejected at startup and at run time."""
     later = first_map()
     maps = ClusterMaps(later, 1)
     newer = cluster_pb2.ClusterMap()
@@ -301,19 +317,21 @@ def test_a_map_of_a_later_level_is_refused(tmp_path: Path) -> None:
 
 
 async def _exchange(address: str, hello: raft_pb2.Hello) -> dict[str, object]:
-    """Open a stream; the metadata of its answer."""
+    """Open a peer stream with a Hello, and return the metadata of the response."""
     async with grpc.aio.insecure_channel(address) as channel:
         call = peer_service_pb2_grpc.PeerServiceStub(channel).Exchange()  # type: ignore[call-arg]
         await call.write(raft_pb2.ExchangeRequest(hello=hello))
         told = dict(await call.initial_metadata() or ())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(0.5):
-                await call  # raises what it is refused with
+                await call  # This raises the error if the stream was rejected.
         return told
 
 
 async def test_a_node_below_the_level_gets_no_stream(tmp_path: Path) -> None:
-    """One that tells no level has the first. It is told what it needs; others tell their level."""
+    """A node rejects a peer below the cluster's level with a remedy, and reports its level to
+    others.
+    """
     nodes = Nodes(tmp_path)
     await nodes.start(1)
     try:
@@ -334,8 +352,10 @@ async def test_a_node_below_the_level_gets_no_stream(tmp_path: Path) -> None:
 async def test_a_node_opens_no_stream_to_one_below_the_level(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would be sent what it does not understand. Once it tells a level that will do, it is."""
-    monkeypatch.setattr(feature_levels, "METADATA", ())  # as of an answer of 0.2.0
+    """A node does not open a Raft stream to a peer that reports a feature level below the
+    cluster's.
+    """
+    monkeypatch.setattr(feature_levels, "METADATA", ())  # Release 0.2.0 reports no level.
     nodes = Nodes(tmp_path)
     await nodes.start(1)
     await nodes.start(2)

@@ -1,4 +1,4 @@
-"""The cluster's settings of levels: which are refused, and how every node comes to know them."""
+"""Tests of the cluster's default and allowed consistency and acknowledgement levels."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from mailraft.v1 import common_pb2
 from meta_driver import Meta, first_map, refused
 
 
-def test_the_map_tells_every_node() -> None:
-    """A change of levels is a new epoch of the map, so all fetch it; others are not."""
+def test_policy_change_is_published_in_the_map() -> None:
+    """Changing the level policy bumps the map's epoch so that nodes fetch it; other settings do
+    not.
+    """
     meta = Meta(first_map())
     policy = meta.map.policy
     assert policy.default_consistency == common_pb2.CONSISTENCY_SESSION
@@ -32,8 +34,12 @@ def test_the_map_tells_every_node() -> None:
     ],
     ids=["accepted", "replicas", "bounded"],
 )
-def test_a_default_has_to_make_sense_alone(field: str, level: int, reason: str) -> None:
-    """One that is not allowed, or has to be told how many or how old, is none."""
+def test_default_level_must_be_usable_without_parameters(
+    field: str, level: int, reason: str
+) -> None:
+    """A level that is not allowed, or that needs a count or an age, cannot be the cluster's
+    default.
+    """
     meta = Meta(first_map())
     before = meta.map
     assert refused(meta.change(field, **{field: level})) == reason

@@ -39,14 +39,16 @@ MOVED = {
 
 @pytest.mark.parametrize("old", MOVED)
 def test_an_old_name_is_the_same_module(old):
-    """Classes are the same whichever name they came by, so `except` and isinstance go on."""
+    """An old import name gives the same module object, so `except` and isinstance keep working."""
     module = importlib.import_module(old)
     assert module is importlib.import_module(MOVED[old])
     assert module.__spec__.name == MOVED[old]
 
 
-def test_names_of_programs_outside():
-    """What a program of 0.3.0 imports, in a process that has imported nothing else."""
+def test_documented_imports_work_in_a_fresh_process():
+    """The imports of a program written for 0.3.0 work in a process that has imported nothing
+    else.
+    """
     program = (
         "from mailraft.wire.access import TABLE; from mailraft.wire import audit, slow_log\n"
         "from mailraft.cluster.local import LocalCluster, LocalOptions\n"
@@ -55,8 +57,8 @@ def test_names_of_programs_outside():
     subprocess.run([sys.executable, "-c", program], check=True, timeout=30)
 
 
-def test_a_name_that_never_was():
-    """No name is made up."""
+def test_unknown_module_name_fails():
+    """Importing a module name that never existed still raises ModuleNotFoundError."""
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("mailraft.wire.never")
 

@@ -1,4 +1,6 @@
-"""Hashes of passwords, new ones and those that mail servers have."""
+"""Tests of new Argon2id password hashes, and of hashes that are imported from other mail
+servers.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from mailraft.wire.password_schemes import libcrypt
 _VECTOR_FILE = Path(__file__).parents[2] / "data/password_hashes.txt"
 VECTORS = [each for each in _VECTOR_FILE.read_text("utf-8").splitlines() if each[0] != "#"]
 
-# Of "geheim", made by `doveadm pw -s SCHEME`.
+# These are hashes of "geheim" from `doveadm pw -s SCHEME`.
 OTHERS = [
     (
         "{ARGON2ID}$argon2id$v=19$m=65536,t=3,p=1$om6CcN6D5SzJUC3F6I90uQ"
@@ -37,22 +39,24 @@ OTHERS = [
 
 
 @pytest.mark.parametrize("stored", OTHERS)
-def test_what_another_server_hashed_is_understood(stored: str) -> None:
-    """Each scheme that this knows."""
+def test_hash_from_dovecot_is_verified(stored: str) -> None:
+    """A hash that Dovecot created matches its password and no similar one."""
     assert passwords.matches(stored, "geheim")
     assert not passwords.matches(stored, "Geheim")
     assert not passwords.matches(stored, "geheim ")
 
 
 def test_crypt_needs_no_scheme() -> None:
-    """Its data says which it is."""
+    """A crypt(3) hash needs no {SCHEME} prefix, because its data identifies the method."""
     bare = OTHERS[2].partition("}")[2]
     assert passwords.matches(bare, "geheim")
     assert passwords.matches("{CRYPT}" + bare, "geheim")
 
 
 def test_a_new_hash_is_never_the_same() -> None:
-    """It has a salt."""
+    """Hashing the same password twice gives different Argon2id hashes, because of the random
+    salt.
+    """
     first, second = passwords.hashed("pässword"), passwords.hashed("pässword")
     assert first != second
     assert first.startswith("{ARGON2ID}$argon2id$")
@@ -62,38 +66,41 @@ def test_a_new_hash_is_never_the_same() -> None:
 @pytest.mark.parametrize(
     ("stored", "cause"),
     [
-        ("geheim", "no password hash"),
+        ("geheim", "invalid password hash"),
         ("{PLAIN}geheim", "PLAIN"),
-        ("{MD5-CRYPT}$1$a$b", "no password hash"),
+        ("{MD5-CRYPT}$1$a$b", "not in a supported format"),
         ("{NTLM}00", "NTLM"),
         ("$y$jGT$salt$" + "a" * 43, "memory"),
         ("$y$j9T/z$salt$" + "a" * 43, "supported format"),
         ("$7$zU..../....salt$" + "a" * 43, "memory"),
         ("{PBKDF2}$1$salt$2000000$" + "a" * 40, "rounds"),
         ("{SCRAM-SHA-1}2000000,AAAA,AAAA,AAAA", "rounds"),
-        ("{SSHA}" + "A" * 27 + "=", "no SSHA hash"),
-        ("{SHA}AAAA", "no SHA hash"),
+        ("{SSHA}" + "A" * 27 + "=", "invalid SSHA hash"),
+        ("{SHA}AAAA", "invalid SHA hash"),
         ("$6$rounds=2000000$salt$" + "a" * 86, "rounds"),
         ("$2y$31$" + "a" * 53, "cost"),
         ("$argon2id$v=19$m=99999999,t=2,p=1$c2FsdHNhbHQ$aGFzaA", "memory"),
     ],
 )
-def test_what_is_no_hash_or_costs_too_much_is_named(stored: str, cause: str) -> None:
-    """A hash is checked for anybody who asks."""
+def test_invalid_or_expensive_hash_is_rejected(stored: str, cause: str) -> None:
+    """An invalid hash, or one that is too expensive to verify, is rejected with the cause."""
     with pytest.raises(ValueError, match=cause):
         passwords.check_of(stored)
 
 
 @pytest.mark.parametrize("password", ["", "x" * 1_025])
-def test_a_password_has_a_length(password: str) -> None:
-    """None is empty."""
+def test_password_length_is_limited(password: str) -> None:
+    """An empty password, or one above 1,024 bytes, cannot be hashed."""
     with pytest.raises(ValueError, match="1 to 1024 bytes"):
         passwords.hashed(password)
 
 
 @pytest.mark.parametrize("field", VECTORS, ids=lambda field: field[:20])
 def test_every_scheme_of_dovecot_is_verified(field: str) -> None:
-    """A damaged copy of a hash is refused or does not match, and is never quoted in an error."""
+    """Every Dovecot scheme is verified.
+
+    A truncated hash never matches and is not quoted in errors.
+    """
     stored = passwords.from_dovecot(field, "bob@example.org")
     assert passwords.matches(stored, "geheim")
     assert not passwords.matches(stored, "Geheim")
@@ -110,7 +117,7 @@ def test_every_scheme_of_dovecot_is_verified(field: str) -> None:
 @pytest.mark.skipif(not shutil.which("doveadm"), reason="Dovecot is not installed")
 @pytest.mark.parametrize("scheme", ["PLAIN-MD4", "CRAM-MD5", "OTP", "SCRAM-SHA-256", "MD5-CRYPT"])
 def test_doveadm_agrees_at_block_boundaries(scheme: str) -> None:
-    """The padding of MD4 and the key handling of HMAC depend on the password's length."""
+    """Hashes from doveadm match at the password lengths where MD4 padding and HMAC keys change."""
     for length in (2, 55, 56, 64, 65, 130):
         password = "ä" + "x" * (length - 2)
         command = ["doveadm", "-c", os.devnull, "pw", "-s", scheme, "-p", password]
@@ -131,7 +138,9 @@ def test_levels_of_schemes() -> None:
 
 
 def test_only_a_fully_verified_password_is_rehashed() -> None:
-    """DES and bcrypt also accept a password that has a typing error near its end."""
+    """A DES or bcrypt hash is not replaced if it ignored a part of the password that was
+    entered.
+    """
     des = next(each for each in VECTORS if each.startswith("{DES-CRYPT}"))
     assert passwords.needs_rehash(des, "geheim")
     assert not passwords.needs_rehash(des, "8 or more")
@@ -141,7 +150,7 @@ def test_only_a_fully_verified_password_is_rehashed() -> None:
 
 
 def test_a_host_without_libxcrypt(monkeypatch: pytest.MonkeyPatch) -> None:
-    """SHA-crypt still works, and other methods are refused with the cause."""
+    """Without libxcrypt, SHA-crypt still works, and other methods are rejected with the cause."""
     monkeypatch.setattr(libcrypt, "_load", lambda: None)
     for stored in (each for each in VECTORS if each.startswith("{SHA") and "-CRYPT" in each):
         assert passwords.matches(stored, "geheim")

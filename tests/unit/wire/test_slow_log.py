@@ -1,4 +1,4 @@
-"""The slow log names what a call waited for: found by making exactly that slow."""
+"""Tests that the slow log names the right reason, by slowing down one stage at a time."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from mailraft.wire.server.observed import ServedCall
 from mailraft.wire.server.slow_log import LINES_PER_S_MAX, SlowLog
 from three_nodes import Nodes, until
 
-SLOW_S = 0.8  # a disk hangs after 1 s; a busy machine adds less
+SLOW_S = 0.8  # A disk counts as hung after 1 s, and a busy machine adds less than the rest.
 THRESHOLD_MS = 150
 
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """All three are up, and one leads. What takes longer than THRESHOLD_MS is slow."""
+    """Start three nodes with a leader and a slow-call threshold of THRESHOLD_MS."""
     found = Nodes(tmp_path, slow_call_ms=THRESHOLD_MS)
     for number in (1, 2, 3):
         await found.start(number)
@@ -43,7 +43,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
 async def reasons(
     nodes: Nodes, caplog: pytest.LogCaptureFixture, slow_down: Callable[[], None]
 ) -> list[str]:
-    """Of a delivery's slow line, or lines, once something was made slow."""
+    """Slow down a stage, deliver a message, and return the reasons in its slow log lines."""
     async with AsyncClient(nodes.map.nodes[nodes.leader - 1].address, insecure=True) as mail:
         await mail.create_account("alice")
         await until(nodes.alike)
@@ -55,7 +55,7 @@ async def reasons(
 
 
 def slow(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The same, later."""
+    """Wrap a function so that it sleeps for SLOW_S before it runs."""
 
     def later(*arguments: Any) -> Any:
         time.sleep(SLOW_S)
@@ -65,33 +65,33 @@ def slow(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def slow_disks(nodes: Nodes, numbers: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each flush on these nodes takes long; the thread that flushes is not the loop's."""
+    """Slow down every flush on the given nodes, without blocking the event loop."""
     for number in numbers:
         store = nodes.store(number)
         monkeypatch.setattr(store, "flush", slow(store.flush))
 
 
-async def test_flush(
+async def test_slow_flush_is_reported(
     nodes: Nodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All disks are slow: without the leader's own there is no majority sooner either."""
+    """If all disks are slow, including the leader's, the reason is "flush"."""
     told = await reasons(nodes, caplog, lambda: slow_disks(nodes, [1, 2, 3], monkeypatch))
     assert told == ["flush"]
 
 
-async def test_replication(
+async def test_slow_replication_is_reported(
     nodes: Nodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The disks of the followers are slow, and the leader's is not."""
+    """If only the followers' disks are slow, the reason is "replication"."""
     others = [number for number in (1, 2, 3) if number != nodes.leader]
     told = await reasons(nodes, caplog, lambda: slow_disks(nodes, others, monkeypatch))
     assert told == ["replication"]
 
 
-async def test_apply(
+async def test_slow_apply_is_reported(
     nodes: Nodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader's state machine takes long."""
+    """If the leader's state machine is slow, the reason is "apply"."""
     (replica,) = nodes.running[nodes.leader].replicas()
     machine = replica.machine
     told = await reasons(
@@ -100,10 +100,10 @@ async def test_apply(
     assert told == ["apply"]
 
 
-async def test_stall(
+async def test_event_loop_stall_is_reported(
     nodes: Nodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Something else holds up the event loop while the entry is being flushed."""
+    """If other work blocks the event loop during the flush, the reason is "stall"."""
     loop, store = asyncio.get_running_loop(), nodes.store(nodes.leader)
     flush = store.flush
 
@@ -113,18 +113,20 @@ async def test_stall(
         return flush()
 
     told = await reasons(nodes, caplog, lambda: monkeypatch.setattr(store, "flush", hold_loop))
-    assert told[:1] == [slow_log.STALL]  # what is tried again comes behind
+    assert told[:1] == [slow_log.STALL]  # Lines for retries may follow.
 
 
 def ended(told: SlowLog, took_s: float, **waits: float) -> None:
-    """A call ends."""
+    """Report a finished delivery with the given duration and waits to a slow log."""
     delivery = delivery_pb2.Delivery(request_id=b"\x01\x02")
     request = delivery_pb2.DeliverMessagesRequest(deliveries=[delivery])
     told.ended(ServedCall("S/M", request=request, level="quorum", took_s=took_s, waits=waits))
 
 
 def test_the_reason_is_the_longest_wait() -> None:
-    """Or what is not timed, under its own name."""
+    """The reason is the longest wait, or the default reason if most of the time was not
+    measured.
+    """
 
     def reason(took_s: float, **waits: float) -> str:
         return SlowLog(1, "handler").reason(ServedCall("S/M", took_s=took_s, waits=waits))
@@ -135,13 +137,13 @@ def test_the_reason_is_the_longest_wait() -> None:
     assert reason(1.0) == "handler"
 
 
-def test_a_flood_is_counted_and_not_told(caplog: pytest.LogCaptureFixture) -> None:
-    """So many lines a second; and nothing of what was fast enough, or of no threshold."""
+def test_lines_are_rate_limited(caplog: pytest.LogCaptureFixture) -> None:
+    """Slow calls beyond the line rate are only counted, and fast calls are never logged."""
     told = SlowLog(100, "handler")
     ended(told, 0.05)
     ended(SlowLog(0, "handler"), 50.0)
     assert not caplog.records
-    while int(time.monotonic() + 0.5) != int(time.monotonic()):  # not over the end of a second
+    while int(time.monotonic() + 0.5) != int(time.monotonic()):  # Start early in a second.
         time.sleep(0.05)
     for _ in range(LINES_PER_S_MAX + 3):
         ended(told, 1.0)
@@ -153,7 +155,7 @@ def test_a_flood_is_counted_and_not_told(caplog: pytest.LogCaptureFixture) -> No
 
 @pytest.fixture
 def log_file(tmp_path: Path) -> Iterator[Path]:
-    """What a process logs goes there, as it would."""
+    """Send the log output of this process to a file, in the production format."""
     root, before = logging.getLogger(), logging.getLogger().handlers[:]
     level = root.level
     path = tmp_path / "n1.log"
@@ -174,14 +176,16 @@ def log_file(tmp_path: Path) -> Iterator[Path]:
 
 
 def run(*arguments: str) -> str:
-    """What `mailraft slow-log` prints."""
+    """Run `mailraft slow-log` and return its output."""
     told = CliRunner().invoke(app, ["slow-log", *arguments])
     assert told.exit_code == 0, told.output
     return told.stdout
 
 
-def test_the_command_reads_them(log_file: Path) -> None:
-    """Out of everything else that is logged, cut lines too; the newest last."""
+def test_command_extracts_slow_calls(log_file: Path) -> None:
+    """`mailraft slow-log` lists slow calls oldest first, and skips other and truncated log
+    lines.
+    """
     logging.getLogger("mailraft.node.server").info("nothing slow")
     ended(SlowLog(100, "handler"), 0.2, flush=0.15)
     ended(SlowLog(100, "handler"), 2.0, queue=1.5)
@@ -199,15 +203,15 @@ def test_the_command_reads_them(log_file: Path) -> None:
     assert json.loads(run(str(log_file), "--at-least-ms", "3000", "-o", "json")) == []
 
 
-def test_a_missing_log_is_told(tmp_path: Path) -> None:
-    """In one line."""
+def test_missing_log_file_is_reported(tmp_path: Path) -> None:
+    """`mailraft slow-log` reports a missing log file as a usage error."""
     told = CliRunner().invoke(app, ["slow-log", str(tmp_path / "none.log")])
     assert told.exit_code == 2
     assert told.stderr.startswith("error: cannot read ")
 
 
-def test_a_line_says_which_call_it_belongs_to(log_file: Path) -> None:
-    """Ids of the call that is served, wherever in the code it is logged, at its room's level."""
+def test_log_lines_identify_the_current_call(log_file: Path) -> None:
+    """Every log line within a call has the call's IDs, and each component's log level applies."""
 
     async def serve() -> None:
         request = delivery_pb2.Delivery(request_id=b"\x0a")

@@ -1,4 +1,4 @@
-"""Opaque strings: they come back as they went, and what is not theirs is refused."""
+"""Tests that opaque tokens and IDs round-trip, and that invalid ones are rejected."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ JMAP_ID = re.compile(r"[A-Za-z0-9_-]{1,255}")  # RFC 8620 section 1.2
 
 
 @given(UINT64, UINT64, UINT64, UINT64)
-def test_a_state_comes_back(epoch: int, created: int, modseq: int, position: int) -> None:
-    """And is safe in a URL."""
+def test_state_token_round_trips(epoch: int, created: int, modseq: int, position: int) -> None:
+    """A state token decodes to the original state, and is safe to use in a URL."""
     state = tokens.State(epoch, created, modseq, position)
     token = tokens.encode_state(state)
     assert tokens.decode_state(token) == state
@@ -26,7 +26,9 @@ def test_a_state_comes_back(epoch: int, created: int, modseq: int, position: int
 
 
 def test_states_are_ordered_and_short() -> None:
-    """A later incarnation is above every state of an earlier one."""
+    """A later incarnation sorts above every state of an earlier one, and typical tokens are
+    short.
+    """
     assert tokens.State(0, 5, 900) < tokens.State(0, 6, 1) < tokens.State(1, 2, 1)
     assert len(tokens.encode_state(tokens.State(0, 70_000, 1_000_000))) <= 16
 
@@ -34,18 +36,18 @@ def test_states_are_ordered_and_short() -> None:
 @pytest.mark.parametrize(
     "text", ["", "1", "x", "1AAAA", "2AAECAwQ", "1AA=A", "1é", "1" + "A" * 5000]
 )
-def test_what_is_no_state_is_refused(text: str) -> None:
-    """ValueError, whatever it is."""
-    with pytest.raises(ValueError, match="not a state"):
+def test_invalid_state_token_is_rejected(text: str) -> None:
+    """Decoding any text that is not a state token raises ValueError."""
+    with pytest.raises(ValueError, match="invalid state"):
         tokens.decode_state(text)
 
 
-def test_a_changed_state_is_refused() -> None:
-    """A character that was lost or changed is noticed."""
+def test_altered_state_token_is_rejected() -> None:
+    """Changing any single character of a state token makes it invalid."""
     token = tokens.encode_state(tokens.State(1, 70_000, 123_456, 2))
     for at in range(1, len(token)):
         changed = token[:at] + ("A" if token[at] != "A" else "B") + token[at + 1 :]
-        with pytest.raises(ValueError, match="not a state"):
+        with pytest.raises(ValueError, match="invalid state"):
             tokens.decode_state(changed)
 
 
@@ -58,10 +60,12 @@ IDS = [
 
 @pytest.mark.parametrize(("make", "parse", "letter"), IDS, ids="FMT")
 @given(number=UINT64)
-def test_an_id_comes_back(
+def test_id_round_trips(
     make: Callable[[int], str], parse: Callable[[str], int], letter: str, number: int
 ) -> None:
-    """Each kind has its letter, and all are JMAP ids."""
+    """Mailbox, message and thread IDs round-trip, start with their letter, and are valid JMAP
+    IDs.
+    """
     text = make(number)
     assert parse(text) == number
     assert text.startswith(letter)
@@ -69,10 +73,10 @@ def test_an_id_comes_back(
 
 
 @pytest.mark.parametrize(("make", "parse", "letter"), IDS, ids="FMT")
-def test_what_is_no_id_is_refused(
+def test_invalid_id_is_rejected(
     make: Callable[[int], str], parse: Callable[[str], int], letter: str
 ) -> None:
-    """One spelling each: an id is never equal to another one in other letters."""
+    """An ID has exactly one valid spelling, and every other text is rejected."""
     bad = [
         "",
         letter,
@@ -91,33 +95,35 @@ def test_what_is_no_id_is_refused(
 
 
 @given(UINT64, UINT64)
-def test_a_blob_id_comes_back(index: int, ordinal: int) -> None:
-    """It names a log entry and a body in it."""
+def test_blob_id_round_trips(index: int, ordinal: int) -> None:
+    """A blob ID round-trips its log index and ordinal, and is a valid JMAP ID."""
     text = tokens.blob_id(index, ordinal)
     assert tokens.parse_blob_id(text) == (index, ordinal)
     assert JMAP_ID.fullmatch(text)
 
 
 @pytest.mark.parametrize("text", ["", "B", "B1", "B1-", "B-1", "B1-01", "M1-0", "B1-0-0", "b1-0"])
-def test_what_is_no_blob_id_is_refused(text: str) -> None:
-    """ValueError."""
+def test_invalid_blob_id_is_rejected(text: str) -> None:
+    """Parsing any text that is not a blob ID raises ValueError."""
     with pytest.raises(ValueError, match="blob id"):
         tokens.parse_blob_id(text)
 
 
 @given(st.lists(st.one_of(st.text(), st.integers())), st.binary(max_size=64))
-def test_a_page_token_opens_for_its_own_request(request: list[str | int], place: bytes) -> None:
-    """And for no other."""
+def test_page_token_is_bound_to_its_request(request: list[str | int], place: bytes) -> None:
+    """A page token decodes for the request that produced it, and for no other."""
     token = tokens.page_token(request, place)
     assert JMAP_ID.fullmatch(token)
     assert tokens.open_page_token(token, request) == place
     for other in ([*request, 1], [*request, ""]):
-        with pytest.raises(errors.BadPageTokenError, match="another request"):
+        with pytest.raises(errors.BadPageTokenError, match="different request"):
             tokens.open_page_token(token, other)
 
 
 def test_parameters_do_not_run_together() -> None:
-    """("ab", "c") is not ("a", "bc"), and 1 is not "1"."""
+    """A page token distinguishes ("ab", "c") from ("a", "bc"), and the number 1 from the text
+    "1".
+    """
     token = tokens.page_token(["ab", "c", 1], b"")
     others: list[list[str | int]] = [["a", "bc", 1], ["ab", "c", "1"], ["abc", 1]]
     for other in others:
@@ -126,22 +132,22 @@ def test_parameters_do_not_run_together() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "1", "x", "1AAAA", "1" + "A" * 20, "1" + "A" * 2000])
-def test_what_is_no_page_token_is_refused(text: str) -> None:
-    """BAD_PAGE_TOKEN."""
+def test_invalid_page_token_is_rejected(text: str) -> None:
+    """Decoding any text that is not a page token raises BadPageTokenError."""
     with pytest.raises(errors.BadPageTokenError):
         tokens.open_page_token(text, [])
 
 
 @given(st.text(min_size=1))
 def test_an_account_survives_metadata(account_id: str) -> None:
-    """Percent-encoded to printable ASCII without spaces."""
+    """Any account ID round-trips through gRPC metadata as printable ASCII without spaces."""
     value = encode_account(account_id)
     assert re.fullmatch(r"[!-~]+", value)
     assert decode_account(value) == account_id
 
 
 def test_plain_accounts_are_readable_in_metadata() -> None:
-    """An address stays as it is."""
+    """An email address is not escaped in metadata, but % is, and invalid UTF-8 is rejected."""
     assert encode_account("alice+x@example.org") == "alice+x@example.org"
     assert encode_account("50%") == "50%25"
     with pytest.raises(ValueError, match="utf-8"):

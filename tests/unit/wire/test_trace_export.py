@@ -1,4 +1,4 @@
-"""Traces of a process reach a collector that speaks OTLP over gRPC."""
+"""Tests that a process exports its traces to an OTLP collector over gRPC."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from mailraft.wire import tracing
 
 
 class Collector(trace_service_pb2_grpc.TraceServiceServicer):
-    """Keeps what it is sent."""
+    """A fake OTLP collector that records the service name and the name of each span."""
 
     def __init__(self) -> None:
         self.names: list[tuple[str, str]] = []
@@ -39,7 +39,7 @@ class Collector(trace_service_pb2_grpc.TraceServiceServicer):
 
 @contextmanager
 def collecting(share: float) -> Iterator[Collector]:
-    """Traces are enabled, and end with all that was sent; no thread of theirs stays."""
+    """Enable tracing to a fake collector with a sampling ratio, and flush all spans on exit."""
     collector, server = Collector(), grpc.server(ThreadPoolExecutor(1))
     serve: Any = trace_service_pb2_grpc.add_TraceServiceServicer_to_server
     serve(collector, server)
@@ -56,15 +56,15 @@ def collecting(share: float) -> Iterator[Collector]:
 
 
 def test_spans_arrive() -> None:
-    """Under the name of their process, when it stops at the latest."""
+    """Spans reach the collector with the name of their process, at the latest when it stops."""
     with collecting(1.0) as collector, tracing.span("commit"):
         pass
     assert collector.came.wait(5)
     assert collector.names == [("mailraft-1", "commit")]
 
 
-def test_a_share_of_none_begins_no_trace() -> None:
-    """And one that its caller began is recorded all the same."""
+def test_zero_sampling_ratio_starts_no_trace() -> None:
+    """With a sampling ratio of 0, no trace is started, but a caller's sampled trace is recorded."""
     with collecting(0.0):
         with tracing.span("server"):
             assert not tracing.recorded()
@@ -72,8 +72,8 @@ def test_a_share_of_none_begins_no_trace() -> None:
             assert tracing.trace_id() == "a" * 32
 
 
-def test_only_to_a_collector_on_this_host(tmp_path: Path) -> None:
-    """What it sends is in plain text."""
+def test_collector_must_be_on_loopback(tmp_path: Path) -> None:
+    """The collector must have a loopback address, because traces are sent in plaintext."""
     path = tmp_path / "router.toml"
     path.write_text(
         'listen_address = "127.0.0.1:1"\nmap_file = "map.json"\ninsecure = true\n'

@@ -1,4 +1,4 @@
-"""One delivery is one trace: client, router, leader, flush, followers, commit, apply."""
+"""Tests that one delivery produces one trace across the client, router, leader and followers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from mailraft.wire.credentials import Insecure
 from three_nodes import Nodes, all_up, until
 
 CODE = "rpc.response.status_code"
-# What a delivery passes through, each below the one that it is a part of. Followers: two of them.
+# This is the expected span tree of a delivery with two followers.
 DELIVERY = """\
 deliver
   try
@@ -43,7 +43,7 @@ deliver
 
 
 def traced_into(kept: InMemorySpanExporter, sampler: Sampler) -> TracerProvider:
-    """A provider whose spans go there as they end."""
+    """Return a tracer provider that exports each span to the given exporter when it ends."""
     provider = TracerProvider(sampler=sampler)
     provider.add_span_processor(SimpleSpanProcessor(kept))
     return provider
@@ -51,15 +51,15 @@ def traced_into(kept: InMemorySpanExporter, sampler: Sampler) -> TracerProvider:
 
 @pytest.fixture
 def spans() -> Iterator[InMemorySpanExporter]:
-    """Everything in this process is traced into it."""
+    """Enable tracing in this process, and yield the exporter that collects all spans."""
     kept = InMemorySpanExporter()
     tracing.enable(traced_into(kept, ALWAYS_ON))
     yield kept
     tracing.disable()
 
 
-def test_one_that_is_not_sampled() -> None:
-    """Makes no span, and whoever is called is told so, and does not decide anew."""
+def test_unsampled_trace_is_propagated() -> None:
+    """An unsampled trace records no span, and a called server respects that decision."""
     kept = InMemorySpanExporter()
     tracing.enable(traced_into(kept, ALWAYS_OFF))
     try:
@@ -67,20 +67,20 @@ def test_one_that_is_not_sampled() -> None:
             told = tracing.traceparent()
             assert tracing.metadata() == (("traceparent", told),)
             assert not tracing.recorded()
-        assert not int(told[-2:], 16) & 1  # its flag says so
+        assert not int(told[-2:], 16) & 1  # The sampled flag is clear.
         tracing.disable()
         tracing.enable(traced_into(kept, ParentBased(ALWAYS_ON)))
         with tracing.span("server", parent=told):
             assert not tracing.recorded()
         assert kept.get_finished_spans() == ()
-        with tracing.span("server", parent="x" * 1_000):  # none at all: a trace begins
+        with tracing.span("server", parent="x" * 1_000):  # An invalid parent starts a new trace.
             assert tracing.recorded()
     finally:
         tracing.disable()
 
 
-def test_a_failure_is_told_by_its_kind(spans: InMemorySpanExporter) -> None:
-    """Its text may name an account, and goes nowhere."""
+def test_failure_records_only_the_error_type(spans: InMemorySpanExporter) -> None:
+    """A failed span records the error's type but not its text, which may name an account."""
     with pytest.raises(ValueError, match="alice"), tracing.span("deliver"):
         raise ValueError("no mailbox of alice")
     (span,) = spans.get_finished_spans()
@@ -89,12 +89,10 @@ def test_a_failure_is_told_by_its_kind(spans: InMemorySpanExporter) -> None:
     assert "alice" not in span.to_json()
 
 
-def test_a_call_that_fails_is_marked_on_the_side_that_sees_it_so(
+def test_span_status_follows_grpc_conventions(
     spans: InMemorySpanExporter,
 ) -> None:
-    """By OpenTelemetry's conventions for gRPC: any code but OK fails the caller's span; the
-    server's only what is the server's fault.
-    """
+    """Any error fails a client span, but only a server-side fault fails a server span."""
     with tracing.calling("try"):
         parent = tracing.traceparent()
     refused = errors.AccountNotFoundError("no account alice")
@@ -122,8 +120,8 @@ def test_a_call_that_fails_is_marked_on_the_side_that_sees_it_so(
     assert "alice" not in "".join(each.to_json() for each in spans.get_finished_spans())
 
 
-def test_off_needs_no_opentelemetry() -> None:
-    """The base install has none, nor prometheus-client, and a client runs."""
+def test_disabled_tracing_needs_no_opentelemetry() -> None:
+    """The client imports neither OpenTelemetry nor prometheus-client while tracing is disabled."""
     code = (
         "import sys, mailraft.client; from mailraft.wire import tracing;"
         "assert not tracing.enabled(); assert tracing.metadata() == ();"
@@ -136,14 +134,15 @@ def test_off_needs_no_opentelemetry() -> None:
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """All three are up, and one leads."""
+    """Start three nodes and wait for a leader."""
     async with all_up(tmp_path) as found:
         yield found
 
 
 def tree(spans: Sequence[ReadableSpan], *, times: bool) -> str:
-    """Spans as lines, each indented below its parent; those beside each other by their beginning
-    with `times`, else by name.
+    """Format spans as an indented tree.
+
+    Siblings are sorted by start time if `times`, else by name.
     """
     below: dict[int, list[ReadableSpan]] = {}
     known = {each.context.span_id for each in spans}
@@ -164,7 +163,7 @@ def tree(spans: Sequence[ReadableSpan], *, times: bool) -> str:
 async def test_reads_that_share_a_call_have_a_span_each(
     nodes: Nodes, spans: InMemorySpanExporter
 ) -> None:
-    """On the node that answers them, in the trace of who asked; alone as well."""
+    """Each read has its own server span in its caller's trace, whether or not it was batched."""
     async with AsyncClient(nodes.map.nodes[0].address, insecure=True, direct=True) as mail:
         await mail.create_account("alice")
         for together in (1, 8):
@@ -181,7 +180,7 @@ async def test_reads_that_share_a_call_have_a_span_each(
 
 
 async def test_one_delivery_is_one_trace(nodes: Nodes, spans: InMemorySpanExporter) -> None:
-    """Every step of a delivery is a span of its caller's trace, on three nodes and a router."""
+    """Every step of a delivery through a router and three nodes is a span of the caller's trace."""
     router = await service.serve(nodes.map, Insecure(), "127.0.0.1:0")
     try:
         async with AsyncClient(f"127.0.0.1:{router.port}", insecure=True, direct=False) as mail:
