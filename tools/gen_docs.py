@@ -43,17 +43,18 @@ CLI = f"""# Command line
 
 {GENERATED}
 
-`mailraft COMMAND --help` says more of each. Answers go to standard output, as a table or with
-`--json` as one JSON document ([json.md](json.md)); an error is one line on standard error, with
-what to do about it. `mailraft --install-completion` adds completion to your shell.
+`mailraft COMMAND --help` describes each command in more detail. Results are printed on standard
+output as a table, or with `--json` as one JSON document ([json.md](json.md)). An error is printed
+as one line on standard error, together with a remedy. `mailraft --install-completion` adds
+completion to your shell.
 
-A mailbox is named by its path (`Archive/2026`), its id, or its role (`trash`), in any case where
-that leaves no doubt. Messages are named by their ids, their UIDs, or the conditions of a search:
-`mailraft mail search --help` has them.
+You can name a mailbox by its path (`Archive/2026`), its ID or its role (`trash`). Letter case is
+ignored unless that would be ambiguous. You can select messages by ID, by UID or with search
+conditions, which `mailraft mail search --help` lists.
 """
 COMMON_OPTIONS = """
-Every command that prints an answer takes `--output`. One that asks a cluster takes `--server`,
-`--certs` and `--insecure`, and is marked with `--server` below.
+Every command that prints a result accepts `--output`. Every command that connects to a cluster
+accepts `--server`, `--certs` and `--insecure`, and is marked with `--server` below.
 """
 STATUSES = {
     ExitCode.OK: "done",
@@ -68,10 +69,13 @@ CONFIGURATION = f"""# Configuration
 
 {GENERATED}
 
-A process reads one TOML file (`--config FILE`), and over it the environment. Either is enough.
-Relative paths in the file are relative to its folder, those in the environment to the current one.
-A wrong value or an unknown name ends the start with one line and exit status 2. `mailraft config
-check FILE --show` prints what a process would have. No setting is a secret: keys are files.
+A process reads its settings from one TOML file (`--config FILE`) and from environment variables,
+which override the file. Either source is sufficient. Relative paths in the file are resolved
+against the file's directory, and those in the environment against the current directory.
+
+If a value is invalid or a name is unknown, the process prints one error line and exits with
+status 2. `mailraft config check FILE --show` prints the effective settings. No setting contains a
+secret, because keys are stored in files.
 """
 
 Command = Any  # Typer bundles its own copy of Click, and does not export the types.

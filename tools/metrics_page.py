@@ -25,10 +25,10 @@ PAGE = """\
 
 {generated}
 
-A process with `metrics_address` serves these at `/metrics` for Prometheus, beside those of every
-Python process (`process_*`, `python_*`). Times are in seconds, sizes in bytes. Every label has a
-bound, and none holds an account, a mailbox or an address. Dashboard, alerts and what to do:
-[observability.md](observability.md).
+A process with the setting `metrics_address` serves these Prometheus metrics at `/metrics`, in
+addition to the standard Python metrics (`process_*`, `python_*`). Times are in seconds and sizes in
+bytes. Every label has a bounded set of values, and no label contains an account, mailbox or
+address. See [observability.md](observability.md) for the dashboard and the alerts.
 """
 CHAPTERS = (
     "Calls served by any process",

@@ -9,9 +9,10 @@ PAGE = """# Roles
 
 {generated}
 
-What a certificate may call, by its role: the OU of its subject ([security.md](security.md)). A
-call that is not here is refused to everybody. A router calls with the role of its caller. Nodes
-serve all services, routers those of `mailraft.v1` and of `grpc`.
+This table lists the RPCs that each role may call. The role of a certificate is the organizational
+unit (OU) of its subject ([security.md](security.md)). An RPC that is not listed is denied to all
+roles. A router forwards each call with the role of its caller. Nodes serve all services, and
+routers serve those of `mailraft.v1` and `grpc`.
 """
 HEADERS = ("service", "calls", "roles")
 

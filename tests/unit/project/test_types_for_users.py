@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-ROOMS = ("client", "cluster", "gateway", "node", "proto", "router", "wire")
+ROOMS = ("client", "cluster", "gateway", "mime", "node", "proto", "router", "wire")
 PROGRAM = """
 from mailraft.client import Ack, AsyncClient
 

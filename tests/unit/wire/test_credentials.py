@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -155,11 +154,10 @@ async def test_unresponsive_host_is_detected() -> None:
                 assert await stream.read() == b"one"
                 await asyncio.sleep(5 * SHORT_MS / 1000)
                 os.kill(peer.pid, signal.SIGSTOP)
-                began_s = time.monotonic()
+                # With the default keepalive times, this timeout would expire first.
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
-                    await stream.read()
+                    await asyncio.wait_for(stream.read(), KEEPALIVE_TIMEOUT_MS / 1000)
                 assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
-                assert time.monotonic() - began_s < 5
     finally:
         peer.kill()
         await peer.wait()
