@@ -136,7 +136,7 @@ async def _look_at_all(shell: Shell) -> None:
     heir = next(each for each in found["replicas"] if each["node"] != found["leader"])
     told = await shell.line("shard", "transfer-leader", str(shard), "--to", heir["name"])
     assert re.fullmatch(rf"s{shard} leader n\d→{heir['name']} in \d+\.\d s", told), told
-    assert await shell.line("rebalance", "limit", "3") == "moves at once 2→3"
+    assert await shell.line("rebalance", "limit", "3") == "concurrent moves 2→3"
     assert (await shell.json("settings", "get"))["concurrent_moves"] == 3
 
 

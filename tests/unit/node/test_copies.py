@@ -237,7 +237,7 @@ async def test_the_whole_copy_in_the_quarantine_goes_on(half_refilled: Path) -> 
         assert (best.copy, best.last_index) == ("quarantine", MAILS + 2)
         [_, refilled] = lost.copies
         assert (refilled.copy, refilled.last_index) == ("", REFILLED + 2)
-        assert "filled again" in planning.condition(refilled, lost.line)
+        assert "rebuilt after damage" in planning.condition(refilled, lost.line)
         answer = await node.force(best)
         assert answer.replica_id == successor(VOTERS[0])
         assert answer.lost_bodies == 1

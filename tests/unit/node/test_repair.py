@@ -174,7 +174,7 @@ async def test_check_repair(nodes: Nodes) -> None:
     ran = await asyncio.to_thread(CliRunner().invoke, app, arguments)
     assert ran.exit_code == ExitCode.OK, ran.output
     assert f"n{broken}: intact" in ran.stdout
-    assert "1 errors so far, 1 found now" in ran.stdout
+    assert "1 errors so far, 1 found in this run" in ran.stdout
     assert nodes.running[broken]._repairs.figures.completed == 1
 
 

@@ -129,7 +129,7 @@ def test_a_level_is_enabled_once_and_never_falls() -> None:
 def test_replica_stops_at_an_unsupported_level() -> None:
     """A replica refuses to apply a command that enables a feature level above its own."""
     meta = Meta(old_map())
-    with pytest.raises(UnknownFormatError, match="understands 4"):
+    with pytest.raises(UnknownFormatError, match="supports only up to level 4"):
         meta.run(enable_level=meta_pb2.EnableLevel(feature_level=5))
 
 
@@ -308,11 +308,13 @@ def test_map_with_a_higher_level_is_rejected(tmp_path: Path) -> None:
     newer = cluster_pb2.ClusterMap()
     newer.CopyFrom(later)
     newer.feature_level, newer.epoch = feature_levels.LEVEL + 1, 9
-    with pytest.raises(TooOldError, match="feature level 5, this version understands 4"):
+    with pytest.raises(
+        TooOldError, match="feature level 5, but this version supports only up to level 4"
+    ):
         maps.install(newer)
     assert maps.epoch == later.epoch
     mapfile.save(tmp_path / "map.json", newer)
-    with pytest.raises(TooOldError, match="this version understands 4"):
+    with pytest.raises(TooOldError, match="this version supports only up to level 4"):
         mapfile.load(tmp_path / "map.json")
 
 

@@ -348,9 +348,12 @@ def test_exporting_several_accounts(node: OneNode, tmp_path: Path) -> None:
     assert "is not empty and does not contain an export" in done.stderr
     assert (tmp_path / "two" / "ann@example.org" / "INBOX.mbox").is_file()
     assert run(node, "bob", tmp_path / "one").exit_code == 0
-    assert "has the mail of one account" in run(node, "--all", tmp_path / "one").stderr
+    assert (
+        "already holds the export of a single account"
+        in run(node, "--all", tmp_path / "one").stderr
+    )
     for arguments in (["bob"], ["--all", "bob", tmp_path / "x"]):
-        assert "name an account or --all" in run(node, *arguments).stderr
+        assert "specify either an account or --all" in run(node, *arguments).stderr
 
 
 def test_exporting_one_mailbox(node: OneNode, tmp_path: Path) -> None:
