@@ -111,7 +111,7 @@ def test_the_furthest_copy_goes_on_wherever_it_lies() -> None:
     assert lost.others == {replica_id(2, 1): 1}
     assert lost.given_up == [2, 3]
     told = [condition(each, lost.line) for each in lost.copies]
-    assert told == ["set aside: a bit", "runs", "is being rebuilt after damage"]
+    assert told == ["quarantined: a bit", "runs", "is being rebuilt after damage"]
     same = judged(aside(1, 20), replica(2, 20, stopped=True), replica(3, 20))
     assert survivor(same) == 3
 
