@@ -30,7 +30,7 @@ from mailraft.node.common.interfaces import MAP_FILE
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 VICTIM, SHARDS, MESSAGES = 3, 2, 100
-REPAIRED = "all is fetched again"
+REPAIRED = "has been restored from its peers"
 # Of a log that a node leaves, well past its last mark.
 LOG, LOG_BYTES = "write-ahead log", 128 * 1024
 
@@ -143,7 +143,7 @@ async def test_a_bit_flips_in_what_nothing_is_served_from(flipped: LocalCluster)
                 log = watched.log_position()
                 flip(path)
                 await watched.scrubbed()
-                assert "Nothing reads it" in watched.log_since(log)
+                assert "The file is never read" in watched.log_since(log)
                 note(f"7 bit flip: {name}", "found by scrub; harmless: nothing reads it")
 
             path = await watched.settled(MAP_FILE)

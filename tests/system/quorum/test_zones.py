@@ -98,7 +98,7 @@ async def missing_zones(mail: AsyncClient) -> list[str]:
     other = await refused(mail.create_mailbox(ALICE, "Sent", **short(EACH_ZONE)), unavailable)
     assert isinstance(other.detail, error_pb2.QuorumUnavailable)
     zones = list(other.detail.missing_zones)
-    assert f"none in zone {', '.join(zones)}" in delivery.message
+    assert f"no replica is reachable in zone {', '.join(zones)}" in delivery.message
     return zones
 
 

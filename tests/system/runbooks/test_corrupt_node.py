@@ -42,7 +42,7 @@ async def test_by_the_book(small_memory: Site) -> None:
         async with watched.supervised(), mail.going_on():
             async for _ in small_memory.rehearsal().run("corrupt-node", expect=loose):
                 pass
-        assert "all is fetched again" in watched.log_since(log)
+        assert "has been restored from its peers" in watched.log_since(log)
         assert watched.ended == 1
         await mail.all_there(client, VICTIM)
     assert not mail.wrong

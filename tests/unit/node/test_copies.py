@@ -210,7 +210,7 @@ def half_refilled(tmp_path: Path, entries: list[Entry]) -> Path:
     store.create_group(GROUP, VOTERS[0], THREE)
     fill(store, entries)
     damage(store, 7)
-    quarantine.keep_copy(folder, "shard 1: its replica here was damaged", store.copy_to)
+    quarantine.keep_copy(folder, "shard 1: its replica on this node was damaged", store.copy_to)
     store.remove_group(GROUP)
     store.create_group(GROUP, VOTERS[0], THREE, amnesic=True, lost=True)
     fill(store, entries[: REFILLED + 1])
@@ -294,7 +294,7 @@ async def test_a_copy_that_cannot_be_read_changes_nothing(
         lost = await node.planned()
         [unread] = (await node.surveyed()).unread
         assert unread.copy == name
-        assert "does not open" in unread.reason
+        assert "cannot be opened" in unread.reason
         [live] = [each for each in lost.copies if not each.copy]
         [damaged] = [each for each in lost.copies if each.copy]
         before = node.store.reach(GROUP)

@@ -166,10 +166,10 @@ async def test_a_wrong_byte_is_found_within_seconds(
             )
         replica = next(iter(nodes.running[broken].replicas()))
         errors = [each for each in caplog.records if each.levelno == logging.ERROR]
-        named = f"replica {replica.replica:#x} (node {broken}) of shard {SHARD} has another state"
+        named = f"replica {replica.replica:#x} (node {broken}) of shard {SHARD} differs from that"
         told = [each.getMessage() for each in errors if named in each.getMessage()]
         assert len(told) == 3
-        assert any("seen at applied index" in each for each in told)
+        assert any("peers at applied index" in each for each in told)
         assert [diverged_metric(nodes, number) for number in (1, 2, 3)] == [1, 1, 1]
         await until(lambda: nodes.leader not in {0, broken})
         assert replica.stopped

@@ -37,5 +37,5 @@ async def test_close_waits_for_the_flush():
     disk.flush()
     disk.close()
     assert synced
-    with pytest.raises(RuntimeError, match="has ended"):
+    with pytest.raises(RuntimeError, match="has stopped"):
         disk.flush()

@@ -121,7 +121,7 @@ def test_a_node_waits_for_the_clocks_of_its_peers() -> None:
     """For a while after its start; where it is alone it goes by its own then."""
     clocks, single = Clocks(), Clocks(nodes=1)
     assert single.peers.stamp_ms() == OWN_MS
-    with pytest.raises(errors.NoLeaderError, match="no peer's clock"):
+    with pytest.raises(errors.NoLeaderError, match="has not compared its clock"):
         clocks.peers.stamp_ms()
     clocks.passes(HEARD_S_MAX + 0.1)
     assert clocks.peers.stamp_ms()

@@ -192,7 +192,7 @@ def test_a_feed_resumes_at_what_is_held() -> None:
     assert feed.in_flight_bytes == 0
     assert [feed.take().number for _ in range(3)] == [3, 4, 5]  # type: ignore[union-attr]
     assert feed.take() is None
-    with pytest.raises(snapshot_sender.SnapshotRefusedError, match="not kept"):
+    with pytest.raises(snapshot_sender.SnapshotRefusedError, match="no longer buffered"):
         feed.resume(1)
 
 
@@ -230,7 +230,7 @@ async def test_a_replica_with_a_damaged_log_steps_aside(
     store.close()
     with caplog.at_level("CRITICAL"):
         await nodes.start(damaged)
-    assert "the replica of shard 1 steps aside" in caplog.text
+    assert "the replica of shard 1 is quarantined" in caplog.text
     replica = next(iter(nodes.running[damaged].replicas()))
     with pytest.raises(errors.ShuttingDownError, match="damaged"):
         await replica.propose(object(), deadline_s=0)

@@ -266,7 +266,9 @@ def test_older_release_does_not_open_the_data_directory(
     store.close()
     with monkeypatch.context() as older:
         older.setattr(feature_levels, "LEVEL", 1)
-        with pytest.raises(UnknownFolderError, match="format 2, this release knows 1"):
+        with pytest.raises(
+            UnknownFolderError, match="format 2, but this release supports only up to 1"
+        ):
             Store.open(tmp_path, cluster_id="c", node=1)
     store = Store.open(tmp_path, cluster_id="c", node=1)
     assert store.feature_level == 2

@@ -189,5 +189,5 @@ def test_a_transfer_needs_a_silent_moment() -> None:
 @pytest.mark.parametrize("name", ["addNodeToCluster", "removeNodeFromCluster"])
 def test_membership_is_out_of_reach(name: str) -> None:
     """Its membership commands are pickles; here they cannot be made."""
-    with pytest.raises(Exception, match=r"disabled|not part of mailraft"):
+    with pytest.raises(Exception, match=r"disabled|which mailraft disables"):
         getattr(Bare(3), name)(Node(4))

@@ -66,5 +66,5 @@ def test_module_globals_are_replaced(name: str) -> None:
 
 def test_pysyncobj_cannot_unpickle() -> None:
     """Whatever reaches pysyncobj's pickle fails instead of running."""
-    with pytest.raises(RuntimeError, match="not part of mailraft"):
+    with pytest.raises(RuntimeError, match="which mailraft disables"):
         syncobj.pickle.loads(b"cos\nsystem\n(S'true'\ntR.")

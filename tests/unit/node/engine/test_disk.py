@@ -161,7 +161,7 @@ def test_a_truncated_log_is_found_by_the_watermark(store: Store, path: Path) -> 
     image = image_of(path)
     whole = image_of(image)
     os.truncate(log_file(image), log_file(image).stat().st_size // 2)
-    with pytest.raises(LostWritesError, match="may not vote"):
+    with pytest.raises(LostWritesError, match="must not vote"):
         open_at(image)
     with pytest.raises(LostWritesError):  # and not only at the first try
         open_at(image)

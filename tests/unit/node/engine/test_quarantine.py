@@ -56,7 +56,7 @@ def test_a_store_that_does_not_open_is_set_aside(damaged: Path) -> None:
     kept = damaged / quarantine.QUARANTINE_FOLDER
     assert (kept / "db" / "CURRENT").read_bytes() == b"MANIFESU-000001\n"
     assert (kept / "watermark").exists()
-    assert "does not open" in (quarantine.kept(damaged) or "")
+    assert "cannot be opened" in (quarantine.kept(damaged) or "")
     assert quarantine.marked(damaged) is None
     opened(damaged).close()  # the new one is well
 
@@ -64,7 +64,7 @@ def test_a_store_that_does_not_open_is_set_aside(damaged: Path) -> None:
 def test_without_enough_others_it_is_refused(damaged: Path) -> None:
     """With two replicas the other may not have all that was acknowledged: nothing is moved."""
     for _ in range(2):
-        with pytest.raises(FileDamagedError, match="does not open"):
+        with pytest.raises(FileDamagedError, match="cannot be opened"):
             opened(damaged, TWO)
     assert not (damaged / quarantine.QUARANTINE_FOLDER).exists()
 

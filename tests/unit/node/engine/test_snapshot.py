@@ -130,10 +130,10 @@ def test_only_what_was_applied_is_compacted(machine: Machine) -> None:
     filled(machine.store, 10)
     machine.store.write([append(command(11))])
     for index in (11, 0):
-        with pytest.raises(InvalidWriteError, match="compacts to"):
+        with pytest.raises(InvalidWriteError, match="cannot compact to"):
             machine.store.write([CompactLog(GROUP, base(index))])
     machine.store.write([CompactLog(GROUP, base(8))])
-    with pytest.raises(InvalidWriteError, match="compacts to 7"):
+    with pytest.raises(InvalidWriteError, match="cannot compact to 7"):
         machine.store.write([CompactLog(GROUP, base(7))])
 
 
@@ -213,7 +213,7 @@ def test_only_a_whole_and_newer_snapshot_is_installed(machine: Machine, follower
     ahead = replace(source.applied, index=12)
     with pytest.raises(InvalidWriteError, match="holds"):
         follower.store.write([install(generation, ahead)])
-    with pytest.raises(InvalidWriteError, match="never begun"):
+    with pytest.raises(InvalidWriteError, match="never reserved"):
         follower.store.write([install(generation + 1, ahead)])
     burnt = follower.store.burn_generation(GROUP)
     with pytest.raises(InvalidWriteError, match="holds None"):
@@ -247,7 +247,7 @@ def test_damage_on_the_way_is_detected(machine: Machine, follower: Machine) -> N
     with pytest.raises(SnapshotDamagedError, match="arrived"):
         sink.finish(totals, source.applied)
     sink.add(packs[-1])
-    with pytest.raises(SnapshotDamagedError, match="it holds"):
+    with pytest.raises(SnapshotDamagedError, match="the snapshot contains"):
         sink.finish(totals, replace(source.applied, digest=bytes(16)))
 
 
