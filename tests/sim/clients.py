@@ -1,4 +1,6 @@
-"""Clients of a simulated cluster: they ask, wait, retry at another node, and give up at last."""
+"""Clients of a simulated cluster, which send a request, wait, retry elsewhere and finally give
+up.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +22,8 @@ from mailraft.node.consensus.messages import (
     Rejected,
 )
 
-ATTEMPT_S = (0.3, 1.5)  # how long one attempt waits for its answer
-PAUSE_S = (0.02, 0.2)  # ... and how long until the next
+ATTEMPT_S = (0.3, 1.5)  # The range of the timeout for one attempt.
+PAUSE_S = (0.02, 0.2)  # The range of the pause before the next attempt.
 GIVE_UP_S = 8.0
 FOLLOWER_READS = 0.4
 UNKNOWN = float("inf")
@@ -29,31 +31,35 @@ UNKNOWN = float("inf")
 
 @dataclass(slots=True)
 class Operation:
-    """One client call: what was asked, when, and what came of it (no end: it may have happened)."""
+    """One client call, with its start and its result.
+
+    A call without an end may have taken effect.
+    """
 
     number: int
     group: int
     account: bytes
-    value: bytes | None  # None: a linearizable read
+    value: bytes | None  # None means a linearizable read.
     invoked: float
     completed: float = UNKNOWN
-    index: int = 0  # where the append stands; for a read, up to where it saw
+    index: int = 0  # The log index of the append, or the applied index that a read saw.
     seen: bytes = b""
     attempts: int = 0
-    at: int = 0  # the node of the last attempt
+    at: int = 0  # The node that received the last attempt.
 
 
 @dataclass(slots=True)
 class _Open:
-    """What one node owes its callers."""
+    """The operations that are pending on one node."""
 
-    waiting: dict[int, Operation] = field(default_factory=dict)  # token -> operation
+    waiting: dict[int, Operation] = field(default_factory=dict)  # By token.
     placed: dict[tuple[int, int], tuple[int, Operation]] = field(default_factory=dict)
-    reading: list[tuple[int, int, Operation]] = field(default_factory=list)  # group, index
+    # Each item is (group, read index, operation).
+    reading: list[tuple[int, int, Operation]] = field(default_factory=list)
 
 
 class SimClients:
-    """`count` clients, each with one operation at a time, until `stop_s`."""
+    """Simulates `count` clients that each run one operation at a time until `stop_s`."""
 
     def __init__(
         self,
@@ -113,7 +119,7 @@ class SimClients:
             )
 
     def _choose(self, operation: Operation) -> int:
-        """The leader by what was last heard; now and then, and for some reads, anybody."""
+        """Choose the node for an attempt: normally the leader, and sometimes a random node."""
         world = self.world
         anybody = world.chance.choice(sorted(world.nodes))
         lost = FOLLOWER_READS if operation.value is None else 0.1
@@ -122,7 +128,9 @@ class SimClients:
         return world.leader(operation.group) or anybody
 
     def _again(self, operation: Operation, attempt: int) -> None:
-        """Refused, or nothing was heard: the same value again, as a retry by request_id."""
+        """Retry an operation after a rejection or a timeout, with the same value as its request
+        id.
+        """
         if operation.attempts != attempt or operation.index:
             return
         if self.world.now > max(operation.invoked + GIVE_UP_S, self.stop_s):
@@ -135,11 +143,11 @@ class SimClients:
 
     def _complete(self, operation: Operation, index: int, seen: bytes = b"") -> None:
         if operation.index:
-            return  # an earlier attempt was answered already
+            return  # An earlier attempt has already succeeded.
         operation.completed, operation.index, operation.seen = self.world.now, index, seen
         self._finish()
 
-    # ---- what nodes tell -------------------------------------------------------------------------
+    # ---- callbacks from the nodes ----------------------------------------------------------------
 
     def outcome(self, node: SimNode, outcome: Outcome) -> None:
         here = self._open[node.number]

@@ -1,4 +1,4 @@
-"""Groups and nodes of a ControlWorld: what a controller can see and ask of them, and no more."""
+"""The groups and nodes of a ControlWorld, modelled only as far as a controller can observe."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from mailraft.node.consensus.membership import PROMOTION_LAG_ENTRIES, invalid_ch
 from mailraft.node.consensus.messages import ChangeConfiguration
 from mailraft.v1 import cluster_pb2
 
-LOG_ENTRIES = 400  # at the start: what a learner has to catch up with
+LOG_ENTRIES = 400  # The initial length of the log, which a learner has to catch up with.
 CAUGHT_UP_A_STEP = 90
 
 
 class SimGroup:
-    """As Raft sees it: one leader, one configuration in force, maybe not committed yet."""
+    """A model of a Raft group: one leader and one current configuration, possibly uncommitted."""
 
     def __init__(self, shard: cluster_pb2.Shard) -> None:
         self.id = shard.id
@@ -29,8 +29,10 @@ class SimGroup:
         self.term, self.leader, self.last_index = 1, shard.replicas[0].replica_id, LOG_ENTRIES
         self.match = dict.fromkeys(voters, LOG_ENTRIES)
         self.ever_voted = set(voters)
-        self.amnesic: set[ReplicaId] = set()  # began again, and are not counted
-        self.old_leaders: dict[int, control_pb2.ReplicaReport] = {}  # split off, and not aware
+        # The replicas that lost their data and are not counted.
+        self.amnesic: set[ReplicaId] = set()
+        # The reports of partitioned leaders that do not know that they were deposed.
+        self.old_leaders: dict[int, control_pb2.ReplicaReport] = {}
 
     def __str__(self) -> str:
         told = self.configuration
@@ -69,7 +71,9 @@ class SimGroup:
         self.ever_voted.update(self.committed.voters)
 
     def change(self, asked: Change) -> bool:
-        """As node.consensus.membership.Membership._why_not."""
+        """Apply a configuration change if `Membership` would accept it, and return whether it
+        did.
+        """
         now = self.configuration
         wanted = ChangeConfiguration(
             self.id, 0, asked.expected_version, asked.voters, asked.learners
@@ -122,16 +126,17 @@ class SimGroup:
             self.old_leaders[old.number] = self.report(self.leader)
         self.leader = 0
         if self.configuration != self.committed and random.random() < 0.5:
-            self.configuration = self.committed  # truncated: its version may be given again
+            # The change was truncated, so its version may be used again.
+            self.configuration = self.committed
 
 
 @dataclass(slots=True)
 class SimNode:
     number: int
     up: bool = True
-    cut: bool = False  # from everybody
-    split: bool = False  # from other nodes, not from the controller
-    gone: bool = False  # it has left the cluster
+    cut: bool = False  # Unreachable for everybody.
+    split: bool = False  # Unreachable for other nodes, but not for the controller.
+    gone: bool = False  # The node has left the cluster.
     away_since: int = 1 << 30
     epoch: int = 0
     rows: dict[GroupId, ReplicaId] = field(default_factory=dict)
@@ -159,7 +164,7 @@ class SimNode:
         return told
 
     def adopt(self, newest: cluster_pb2.ClusterMap, groups: Mapping[int, SimGroup]) -> None:
-        """As node.hosting.Hosting.adopt."""
+        """Create and remove replicas to match a newer cluster map, as `ReplicaManager` does."""
         if newest.epoch <= self.epoch:
             return
         self.epoch = newest.epoch
@@ -178,6 +183,8 @@ class SimNode:
                 self.removed.add((shard.id, held))
             if wanted and shard.id not in self.rows:
                 if (shard.id, wanted) in self.removed and wanted in group.ever_voted:
-                    raise PropertyError(f"one life: {wanted:#x} of {group} voted before")
+                    raise PropertyError(
+                        f"unique incarnations: {wanted:#x} of {group} has voted before"
+                    )
                 self.rows[shard.id] = wanted
                 group.match[wanted] = 0

@@ -1,8 +1,8 @@
-"""A cluster for controllers to work on: groups that obey the rules of membership changes, nodes
-that die and come back, messages that are late, lost or doubled. No I/O, all chance from one seed.
+"""A simulated cluster for testing controllers, without I/O and with one random seed.
 
-A step is half a second, as a controller's tick. What the controllers themselves run is the real
-code: plan(), and the state machine of the meta group.
+Its groups obey the rules of membership changes, its nodes crash and restart, and its messages can
+be delayed, lost or duplicated. One step is half a second, like a controller's tick. The controllers
+run the production code: plan() and the state machine of the meta group.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
 STEP_S = 0.5
 REPLACE_AFTER_MS = 15_000
-DELAY_MAX = 6  # steps that a message may take while there are faults
-LATE_MAX = 80  # that a copy of one may take
-# A node that falls silent is counted on until it was not heard for 3 s, and a plan took its time.
+DELAY_MAX = 6  # The longest delay of a message during faults, in steps.
+LATE_MAX = 80  # The longest delay of a duplicated message, in steps.
+# A silent node is trusted for 3 s, plus the time that a plan may be delayed.
 TRUSTED_STEPS = 6 + DELAY_MAX
 CALM_STEPS = 700
 _ACTIVE, _REMOVED = cluster_pb2.NODE_STATE_ACTIVE, cluster_pb2.NODE_STATE_REMOVED
@@ -37,22 +37,25 @@ _ACTIVE, _REMOVED = cluster_pb2.NODE_STATE_ACTIVE, cluster_pb2.NODE_STATE_REMOVE
 
 @dataclass(slots=True)
 class _Controller:
-    """What a node that leads the meta group has heard."""
+    """The information that a node has collected as the leader of the meta group."""
 
     term: int = 0
     reports: dict[int, control_pb2.ReportResponse] = field(default_factory=dict)
-    heard: dict[int, int] = field(default_factory=dict)  # node -> step
+    heard: dict[int, int] = field(default_factory=dict)  # The step of each node's last report.
     jobs: Sequence[meta_pb2.MetaJobRecord] = ()
 
 
 class ControlWorld:
-    """hosts: of the nodes 1, 2, ..., in order; empty: one of its own."""
+    """A simulated cluster with a controller.
+
+    `hosts` names the host of each node, starting with node 1. An empty name means a separate host.
+    """
 
     def __init__(self, seed: int, hosts: Sequence[str], shards: int) -> None:
         self.random = Random(seed)
         self.step_number = 0
         self.faults = False
-        # False: a controller goes on with the jobs that it knew when it leads no more.
+        # If this is False, a deposed controller keeps planning with the jobs that it last knew.
         self.reads_before_it_plans = True
         self.delivered: list[Action] = []
         self.after_delivery: Callable[[int], None] = lambda _sender: None
@@ -77,8 +80,9 @@ class ControlWorld:
                 self.nodes[node_of(replica)].rows[group.id] = replica
         self._machine, self._views, self._index = MetaStateMachine(), (DictView(), DictView()), 0
         self._controllers: dict[int, _Controller] = {}
-        self._plans: list[tuple[int, int, Observed]] = []  # due, of whom, what it heard
-        # due, asked when, of whom in which term
+        # Each item is (step at which to plan, controller, its observations).
+        self._plans: list[tuple[int, int, Observed]] = []
+        # Each item is (delivery step, sending step, controller, its term, action).
         self._messages: list[tuple[int, int, int, int, Action]] = []
         self._epoch = 0
         self.decide(meta_pb2.MetaCommand(bootstrap=meta_pb2.BootstrapMeta(map=first)))
@@ -86,7 +90,7 @@ class ControlWorld:
         change = meta_pb2.ChangeSettings(settings=wanted, fields=["replace_after_ms"])
         self.decide(meta_pb2.MetaCommand(change_settings=change))
 
-    # ---- what there is ---------------------------------------------------------------------------
+    # ---- state -----------------------------------------------------------------------------------
 
     @property
     def map(self) -> cluster_pb2.ClusterMap:
@@ -104,11 +108,11 @@ class ControlWorld:
 
     @property
     def controller(self) -> int:
-        """The node that leads the meta group; 0: nobody does."""
+        """The node that leads the meta group, or 0 if there is no leader."""
         return node_of(self.groups[META_GROUP].leader)
 
     def replicas_of(self, shard: int) -> list[cluster_pb2.Replica]:
-        """The replicas of a shard, by the map."""
+        """Return the replicas of a shard according to the cluster map."""
         found = state.shard(self._views[0], shard)
         assert found is not None
         return list(found.replicas)
@@ -118,10 +122,10 @@ class ControlWorld:
         assert record is not None
         return record.job
 
-    # ---- what happens ----------------------------------------------------------------------------
+    # ---- events ----------------------------------------------------------------------------------
 
     def decide(self, command: meta_pb2.MetaCommand) -> meta_pb2.MetaReply:
-        """Apply a command, on two replicas of the meta group's state."""
+        """Apply a command to two replicas of the meta group's state, and check that they agree."""
         command.time_ms = self.step_number * 500
         payload, _ = self._machine.encode([Proposal(command)])
         self._index += 1
@@ -137,7 +141,7 @@ class ControlWorld:
         return reply
 
     def begin(self, spec: job_pb2.JobSpec) -> str:
-        """Its id; empty when it is refused."""
+        """Start a job and return its id, or "" if it is rejected."""
         return self.decide(meta_pb2.MetaCommand(begin_job=meta_pb2.BeginJob(spec=spec))).job.job.id
 
     def cancel(self, job: job_pb2.Job) -> None:
@@ -148,7 +152,7 @@ class ControlWorld:
         self.decide(meta_pb2.MetaCommand(advance_job=advance))
 
     def stay(self, number: int) -> None:
-        """Undrain, or decommission no more."""
+        """Make a node active again, which ends its drain or decommission."""
         active = meta_pb2.SetNodeState(node_id=number, state=_ACTIVE)
         self.decide(meta_pb2.MetaCommand(set_node_state=active))
 
@@ -168,7 +172,7 @@ class ControlWorld:
         self._plans = [each for each in self._plans if each[1] != number]
 
     def cut(self, number: int, *, heard: bool = False) -> None:
-        """Nobody hears it any more, or only controllers do."""
+        """Disconnect a node from all others. With `heard`, controllers can still reach it."""
         node = self.nodes[number]
         node.split, node.cut = heard, not heard
         node.away_since = min(node.away_since, self.step_number)
@@ -180,7 +184,7 @@ class ControlWorld:
             node.away_since = 1 << 30
 
     def forget(self, number: int) -> None:
-        """Its replicas were damaged, and begin again: those that only learn never vote then."""
+        """Make the learners on a node lose their data, so that they can never be promoted."""
         for group in self.groups.values():
             for replica in group.configuration.learners:
                 if node_of(replica) == number:
@@ -188,7 +192,7 @@ class ControlWorld:
                     group.match[replica] = 0
 
     def step(self) -> None:
-        """Half a second."""
+        """Advance the simulation by half a second."""
         self.step_number += 1
         for group in self.groups.values():
             group.step(self.random, self.nodes, restless=self.faults)
@@ -203,7 +207,7 @@ class ControlWorld:
             self._deliver(asked, who, term, action)
 
     def run_until(self, done: Callable[[], bool], steps: int, what: str) -> int:
-        """How many steps it took."""
+        """Run until `done` returns True, and return the number of steps. Raises PropertyError."""
         for taken in range(steps):
             if done():
                 return taken
@@ -211,7 +215,7 @@ class ControlWorld:
         raise PropertyError(f"progress: not {what} after {steps} steps: {self.describe()}")
 
     def calm(self, lost: Sequence[int] = ()) -> None:
-        """No more faults: everything comes back but what is lost for good, and every job ends."""
+        """Stop all faults, restart every node that is not in `lost`, and run until all jobs end."""
         self.faults = False
         for number in self.nodes:
             if number not in lost:
@@ -230,7 +234,7 @@ class ControlWorld:
             ]
         )
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- internals -------------------------------------------------------------------------------
 
     def _taken(self, queue: list[tuple]) -> list[tuple]:  # type: ignore[type-arg]  # of two kinds
         due = [each for each in queue if each[0] <= self.step_number]
@@ -241,7 +245,7 @@ class ControlWorld:
         return self.step_number + (self.random.randrange(DELAY_MAX) if self.faults else 0)
 
     def _listen(self) -> None:
-        """Who leads the meta group asks all nodes; what it hears it looks at a moment later."""
+        """Let each controller collect reports from all nodes, and schedule its next plan."""
         number, term = self.controller, self.groups[META_GROUP].term
         if number and self._controllers.get(number, _Controller()).term != term:
             self._controllers[number] = _Controller(term)
@@ -261,7 +265,7 @@ class ControlWorld:
             self._plans.append((self._delay(), who, self._observed(known)))
 
     def seen(self) -> Observed:
-        """What the controller knows."""
+        """Return the current controller's observations."""
         return self._observed(self._controllers[self.controller])
 
     def _observed(self, known: _Controller) -> Observed:
@@ -314,7 +318,7 @@ class ControlWorld:
         self.delivered.append(action)
         self.after_delivery(who)
 
-    # ---- what must hold --------------------------------------------------------------------------
+    # ---- invariants ------------------------------------------------------------------------------
 
     def _check_map(self) -> None:
         now = self.map
@@ -325,13 +329,13 @@ class ControlWorld:
         removed = {node.id for node in now.nodes if node.state == _REMOVED}
         moving = [job.spec.move.shard for job in self.open_jobs if job.spec.HasField("move")]
         if len(set(moving)) != len(moving):
-            raise PropertyError(f"one move a shard: {moving}")
+            raise PropertyError(f"one move per shard: {moving}")
         for shard in (now.meta, *now.shards):
             if removed & {each.node_id for each in shard.replicas}:
                 raise PropertyError(f"removed nodes hold nothing: shard {shard.id}")
 
     def _check_voters(self, group: SimGroup, asked: int) -> None:
-        """A change is never what costs a group a replica, or its majority."""
+        """Check that a change leaves a group with three voters and with a reachable majority."""
 
         def trusted(replica: int) -> bool:
             node = self.nodes[node_of(replica)]
@@ -343,7 +347,7 @@ class ControlWorld:
         serving = sum(self.nodes[node_of(each)].serving for each in group.committed.voters)
         could = serving > len(group.committed.voters) // 2
         if could and sum(map(trusted, voters)) <= len(voters) // 2:
-            raise PropertyError(f"quorum: a change leaves {group} without")
+            raise PropertyError(f"quorum: a change leaves {group} without a reachable majority")
 
     def _settled(self, lost: Sequence[int]) -> bool:
         now = self.map
@@ -368,7 +372,7 @@ class ControlWorld:
         return all(self._is_tidy(node) for node in self.nodes.values() if node.up)
 
     def _is_tidy(self, node: SimNode) -> bool:
-        """Whether what lies on a node is what the map says, and it is meant to run at all."""
+        """Return whether a node is still a member and stores exactly the replicas in the map."""
         wanted = {
             shard.id: each.replica_id
             for shard in (self.map.meta, *self.map.shards)
@@ -379,7 +383,7 @@ class ControlWorld:
         return node.rows == wanted and node.number not in removed
 
     def _may_wait(self, job: job_pb2.Job, lost: Sequence[int]) -> bool:
-        """Only for nodes, and only if it says so."""
+        """Return whether an open job is legitimately waiting for nodes, and reports that it is."""
         if job.spec.HasField("decommission"):
             told = job.activity == "waiting for nodes that can accept its replicas"
             return told and self._too_few(lost)

@@ -1,8 +1,8 @@
-"""A disk for the deterministic simulator: forgets what was not flushed, and lies when told to.
+"""A disk for the deterministic simulator, which loses unflushed writes and can inject faults.
 
-SimDisk is the real Store over a sorted dict instead of RocksDB, so records, keys, checksums and
-the rules of a write are those that run in production; tests/unit/node/engine/test_store.py holds both to
-the same promises. No clock, no randomness, no I/O: a simulator draws its faults itself.
+SimDisk is the real Store on top of a sorted dict instead of RocksDB, so its records, keys,
+checksums and write validation are those of production. The engine's test_store.py runs the same
+tests on both. The disk uses no clock, randomness or I/O; the simulator chooses the faults.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ CAPACITY_BYTES = 1 << 40
 
 
 class SimDisk(Store):
-    """A Store that survives crash() with what its disk had. Synchronous and in memory."""
+    """A synchronous in-memory Store that keeps only its durable data across `crash`."""
 
     def __init__(self, *, cluster_id: str = "sim", node: int = 1) -> None:
         self._identity = Identity(cluster_id, node)
@@ -35,17 +35,19 @@ class SimDisk(Store):
         super().__init__(self._memory, MemoryWatermark())
         self.claim(self._identity, where=f"disk of node {node}")
 
-    # ---- what a simulator does to it -------------------------------------------------------------
+    # ---- fault injection -------------------------------------------------------------------------
 
     @property
     def unflushed_bytes(self) -> int:
-        """How much a crash can take: the bound to draw survive_bytes from."""
+        """The number of bytes that a crash could lose, which is the upper bound for
+        `survive_bytes`.
+        """
         return self._memory.unflushed_bytes
 
     def flush(self, upto: int | None = None) -> int:
-        """As Store.flush; with `upto` only writes to that sequence number become durable.
+        """Flush like `Store.flush`, but only up to the sequence number `upto` if it is given.
 
-        A flush takes time: take `sequence` where it begins, and call this where it ends.
+        To simulate a slow flush, read `sequence` when it starts and call this method when it ends.
         """
         self._memory.flush_limit = upto
         try:
@@ -54,11 +56,11 @@ class SimDisk(Store):
             self._memory.flush_limit = None
 
     def crash(self, *, survive_bytes: int = 0) -> None:
-        """Lose what was not flushed, and start again as a new process would.
+        """Lose the unflushed writes, and reopen the store as a new process would.
 
-        The operating system may have written some of it by itself: the first survive_bytes are
-        kept. A write that is cut there is torn, and recovery drops the whole of it. Logs and
-        views from before raise StoreClosedError. After close() it is a restart: nothing is lost.
+        The operating system may have written some of them anyway, so the first `survive_bytes` are
+        kept. A write that is cut at that point is torn, and recovery drops all of it. Earlier logs
+        and views then raise StoreClosedError. After `close`, this is a restart that loses nothing.
         """
         crashed, self._memory = self._memory, self._memory.after_crash(survive_bytes)
         crashed.close()
@@ -69,9 +71,9 @@ class SimDisk(Store):
         self.claim(self._identity, where=f"disk of node {self._identity.node}")
 
     def holds_durably(self, group: int, index: int, term: int) -> bool:
-        """Whether a power cut at this moment would leave this very entry in the group's log.
+        """Return whether a power failure now would leave this exact entry in the group's log.
 
-        What was compacted away was committed, so it counts as held.
+        A compacted entry was committed, so it counts as durable.
         """
         durable = self._memory.durable
         birth = durable[keys.META].values.get(keys.group_record(group))
@@ -81,25 +83,27 @@ class SimDisk(Store):
         return row is not None and records.parse_entry(group, index, row).term == term
 
     def term(self, group: int, index: int) -> int | None:
-        """The term of an entry of the log, or of the one that the log begins behind."""
+        """Return the term of a log entry, or of the log's base entry."""
         base = self._state(group).birth.base
         return base.term if index == base.index else self.log(group).term(index)
 
     def damage(self, family: str, key: bytes) -> None:
-        """Reading this row raises CorruptionError from now on, as RocksDB's block checksums do."""
+        """Make every read of a row raise CorruptionError, as a failed RocksDB block checksum
+        does.
+        """
         self._memory.damaged.add((family, key))
 
     def flip_bit(self, family: str, key: bytes, bit: int) -> None:
-        """Change a row behind every checksum but the engine's own."""
+        """Flip a bit in a row, so that only the engine's own checksums can detect it."""
         self._memory.flip_bit(family, key, bit)
 
     def fail_with(self, error: DiskError | None) -> None:
-        """Every write and flush raises this, until crash()."""
+        """Make every write and flush raise `error` until the next `crash`."""
         self._memory.failure = error
 
 
 class MemoryWatermark:
-    """As backend.Watermark: on a disk of its own that never fails."""
+    """An in-memory implementation of backend.Watermark that never fails and survives crashes."""
 
     def __init__(self) -> None:
         self.sequence: int | None = None
@@ -109,7 +113,7 @@ class MemoryWatermark:
         self.sequence = max(sequence, self.sequence or 0)
 
     def close(self) -> None:
-        """Nothing to let go of."""
+        """Do nothing, because there is no resource to release."""
 
 
 class MemoryBatch:
@@ -136,7 +140,7 @@ class MemoryBatch:
 
 
 class Rows:
-    """One column family: a dict with its keys in order."""
+    """One column family, stored as a dict and a sorted list of its keys."""
 
     def __init__(self, values: dict[bytes, bytes] | None = None) -> None:
         self.values = dict(values or {})
@@ -158,7 +162,7 @@ class Rows:
 
 
 class MemoryTable:
-    """As backend.Table: gone with the process unless it was ingested."""
+    """An in-memory SST file, which a crash loses unless it was ingested."""
 
     def __init__(self) -> None:
         self.rows: list[tuple[bytes, bytes]] = []
@@ -192,7 +196,7 @@ def _copy(families: Families) -> Families:
 
 
 class MemoryPinned:
-    """A copy."""
+    """A point-in-time view of a column family, implemented as a copy of its rows."""
 
     def __init__(self, pairs: list[tuple[bytes, bytes]]) -> None:
         self._pairs = pairs
@@ -205,7 +209,7 @@ class MemoryPinned:
 
 
 class MemoryBackend:
-    """As backend.Backend: `live` is what readers see, `durable` what a crash leaves."""
+    """An in-memory backend.Backend. Readers see `live`, and a crash leaves only `durable`."""
 
     def __init__(self) -> None:
         self.live: Families = {family: Rows() for family in keys.COLUMN_FAMILIES}
@@ -278,7 +282,7 @@ class MemoryBackend:
         return self._durable_sequence
 
     def copy_to(self, path: Path) -> None:
-        raise AssertionError(f"there is no folder to keep {path} in")
+        raise AssertionError(f"a simulated disk cannot be copied to {path}")
 
     def table(self, family: str) -> MemoryTable:
         self._check_open()
@@ -286,25 +290,25 @@ class MemoryBackend:
         return MemoryTable()
 
     def ingest(self, family: str, tables: Sequence[Table]) -> None:
-        """Durable at once, past the log, as RocksDB's: only what is written later can need it."""
+        """Ingest tables, which are durable immediately and bypass the log, as in RocksDB."""
         self._check_open()
         self._check_works()
         for table in tables:
             assert isinstance(table, MemoryTable)
             assert table.finished
             for key, value in table.rows:
-                assert key not in self.live[family].values, "a generation is never given twice"
+                assert key not in self.live[family].values, "a generation must never be reused"
                 self.live[family].carry_out("put", key, value)
                 self.durable[family].carry_out("put", key, value)
 
     def drop_tables(self) -> None:
-        """They are in memory: gone already."""
+        """Do nothing, because uningested tables exist only in memory."""
 
     def usage(self) -> DiskUsage:
         return DiskUsage(CAPACITY_BYTES, CAPACITY_BYTES - self.approximate_bytes())
 
     def collect_garbage(self, share: float) -> bool:
-        """What is deleted takes no room."""
+        """Return False, because deleted rows take no space in memory."""
         return False
 
     def figures(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
@@ -321,7 +325,9 @@ class MemoryBackend:
         self.closed = True
 
     def after_crash(self, survive_bytes: int) -> MemoryBackend:
-        """What a new process finds: flushed writes, and whole ones of the first survive_bytes."""
+        """Return the backend after a crash: flushed writes, and complete ones in
+        `survive_bytes`.
+        """
         found = MemoryBackend()
         found.live = _copy(self.durable)
         found.damaged = set(self.damaged)
@@ -333,7 +339,8 @@ class MemoryBackend:
             found._sequence = sequence
             _carry_out(found.live, batch)
         found._durable_sequence = found._sequence
-        # Recovery writes what it found into tables, synced: durable before anyone reads it.
+        # RocksDB's recovery writes what it finds into synced tables, so it is durable before any
+        # read.
         found.durable = _copy(found.live)
         return found
 

@@ -1,4 +1,4 @@
-"""Directed scenarios of leaders that go, or seem to: as those in scenarios.py."""
+"""Directed scenarios in which a leader fails or appears to fail (see scenarios.py)."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from tests.sim.scene import GROUP, SETTINGS, Scene
 
 
 def leader_is_killed() -> Scene:
-    """A leader whose node is gone is replaced well before an election timeout: that their streams
-    to it broke is all its followers wait for, and chance which of them goes first.
+    """A leader whose node was killed is replaced well before an election timeout has passed.
+
+    The followers react to their broken streams, and a random delay decides which one campaigns
+    first.
     """
     scene = Scene(3)
     scene.elect(1)
@@ -16,15 +18,17 @@ def leader_is_killed() -> Scene:
     scene.drop(1)
     scene.lose(1, 2, 3)
     scene.live_s(SETTINGS.leader_lost_max_s + SETTINGS.heartbeat_s, 2, 3)
-    hold(len(scene.leaders()) == 2, "progress: n2 or n3 leads in n1's place")
+    hold(len(scene.leaders()) == 2, "progress: n2 or n3 replaces n1")
     terms = {scene.status(number).term for number in (2, 3)}
     hold(terms == {2}, "no needless election: one of them is elected, in the next term")
     return scene
 
 
 def streams_to_a_living_leader_break() -> Scene:
-    """A leader that lives keeps its followers: those that hear it again at its next heartbeat do
-    not campaign, and one that does not is refused by the others (thesis section 9.6).
+    """A live leader keeps its followers when their streams to it break (thesis section 9.6).
+
+    Followers that receive its next heartbeat do not campaign, and the others reject the pre-vote of
+    one that does not receive it.
     """
     scene = Scene(3)
     scene.elect(1)
@@ -42,7 +46,7 @@ def streams_to_a_living_leader_break() -> Scene:
         scene.drop_between(1, 3)
         scene.step(3)
         scene.settle(2, 3)
-    hold(any("refuses its pre-vote" in line for line in scene.transcript), "progress: n3 campaigns")
+    hold(any("rejects the pre-vote" in line for line in scene.transcript), "progress: n3 campaigns")
     hold(
         scene.leaders() == [1] and scene.status(1).term == scene.status(3).term == 1,
         "no needless election: a leader that is heard by the others is deposed",
@@ -51,7 +55,7 @@ def streams_to_a_living_leader_break() -> Scene:
 
 
 def retiring_leader() -> Scene:
-    """A node that is about to stop hands over what it leads, gets nothing back, and still votes."""
+    """A stopping node transfers its leadership, never becomes leader again, and still votes."""
     scene = Scene(3)
     scene.elect(1)
     scene.live_s(0.2)
@@ -59,7 +63,7 @@ def retiring_leader() -> Scene:
     scene.retire(1)
     scene.settle()
     (leader,) = scene.leaders()
-    hold(leader != 1 and scene.values(leader) == [b"before"], "progress: another one leads")
+    hold(leader != 1 and scene.values(leader) == [b"before"], "progress: another node leads")
     scene.transfer(leader, 1)
     scene.live_s(0.7)
     hold(
@@ -74,15 +78,16 @@ def retiring_leader() -> Scene:
 
 
 def heir_that_forgot() -> Scene:
-    """A voter that may not campaign, since it may have forgotten a vote, is asked to take over by
-    nobody, however far its log goes: the leader would stop with no heir.
+    """Leadership is never transferred to a rejoining voter, however complete its log is.
+
+    Such a voter may not campaign, so the leader would stop without a successor.
     """
     scene = Scene(3)
     scene.elect(1)
     scene.live_s(0.2)
     scene.lose_disk(2)
     scene.recall(2, 1)
-    scene.drop(3)  # which has not told it yet what it knows
+    scene.drop(3)  # n3 has not answered the recall request yet.
     scene.live_s(0.2, 1, 2)
     hold(scene.disks[2].load(GROUP).amnesic, "progress: n2 waits for n3")
     hold(scene.log(2) == scene.log(1), "progress: n2 has caught up")

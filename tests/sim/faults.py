@@ -1,4 +1,4 @@
-"""Faults of a history, drawn before it runs, so that a failing one can be tried with fewer."""
+"""The faults of a history, chosen before it runs so that a failure can be retried with fewer."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.sim.world import World
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault, when it begins and how long it lasts. `leader`: hits who leads group 1 then."""
+    """One fault, with its start and duration. With `leader`, it hits the leader of group 1."""
 
     at_s: float
     kind: str
@@ -24,7 +24,7 @@ class Fault:
         return f"{self.at_s:9.4f} {self.kind} of {who or 'all'} for {self.for_s:.2f} s"
 
 
-# How often each is drawn.
+# The multipliers are the relative frequencies of the faults.
 _KINDS = (
     *("power cut",) * 4,
     *("power cut of all",) * 2,
@@ -43,7 +43,7 @@ _OF_LEADERS = frozenset({"power cut", "stop", "partition", "broken streams"})
 
 
 def draw_faults(chance: Random, nodes: int, from_s: float, until_s: float) -> list[Fault]:
-    """Faults for this many nodes, one after another, overlapping."""
+    """Return a random sequence of faults for a cluster of `nodes` nodes. The faults may overlap."""
     faults: list[Fault] = []
     at_s = chance.uniform(from_s, from_s + 1.0)
     numbers = range(1, nodes + 1)
@@ -66,7 +66,7 @@ def draw_faults(chance: Random, nodes: int, from_s: float, until_s: float) -> li
 
 
 class Havoc:
-    """Lets faults happen in a world."""
+    """Schedules faults in a simulated world, and ends each after its duration."""
 
     def __init__(self, world: World, faults: list[Fault]) -> None:
         self.world = world
@@ -114,7 +114,7 @@ class Havoc:
                 self._cut(number, fault, set(nodes))
 
     def _cut(self, number: int, fault: Fault, side: set[int]) -> None:
-        """Nobody on one side hears the other; or, one way, only this side is not heard."""
+        """Partition `side` from the other nodes. A one-way cut drops only what `side` sends."""
         world = self.world
         links = {
             (a, b)

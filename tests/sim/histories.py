@@ -1,4 +1,4 @@
-"""Random histories: clients, faults and their end, all drawn from one seed."""
+"""Random histories, in which clients, faults and recovery are all derived from one seed."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from mailraft.node.consensus.settings import Settings
 
 ACCOUNTS = (b"alice", b"bob", b"carol", b"dave")
 FAULT_TIME_S = 12.0
-# The last one so small that followers are caught up by snapshots all the time.
+# The last limits are so small that followers constantly need snapshots.
 COMPACTION = (
     CompactionLimits(),
     CompactionLimits(entries_max=40, follower_bytes_max=1 << 20),
     CompactionLimits(entries_max=8, bytes_max=1_000, follower_bytes_max=800),
 )
-CALM_S = 2.0  # before the first fault
+CALM_S = 2.0  # The time before the first fault.
 HEAL_TIME_S = 15.0
 SHRINK_RUNS_MAX = 60
 TRANSCRIPT_LINES = 60
@@ -30,7 +30,7 @@ TRANSCRIPT_LINES = 60
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """All that is drawn before a history runs."""
+    """All random parameters of a history, which are chosen before it runs."""
 
     seed: int
     nodes: int
@@ -48,7 +48,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """A history that ran to its end and kept every promise."""
+    """A history that ran to completion without violating any property."""
 
     plan: Plan
     world: World
@@ -64,8 +64,8 @@ class History:
 
 
 def draw_plan(seed: int) -> Plan:
-    """Everything about a history but its course."""
-    draw = Random(seed)  # its own stream: the world draws from the same seed
+    """Derive the parameters and the faults of a history from a seed."""
+    draw = Random(seed)  # The world has its own generator with the same seed.
     nodes = draw.choice((1, 2, 3, 3, 3, 3, 4, 4, 5, 5))
     spares = draw.choice((0, 1, 2)) if nodes < 5 else 0
     return Plan(
@@ -93,10 +93,11 @@ def run_history(
     plan: Plan | None = None,
     watch: Callable[[World], None] | None = None,
 ) -> History:
-    """One history of about 12 simulated seconds with faults and the quiet after it.
+    """Run one history: about 12 simulated seconds with faults, followed by recovery.
 
-    Raises PropertyError. Progress: when faults have stopped, every group takes a write within
-    HEAL_TIME_S. `watch` gets the world before it runs.
+    Raises PropertyError if a property is violated. Progress requires that every group accepts a
+    write within HEAL_TIME_S after the faults have stopped. `watch` is called with the world before
+    it runs.
     """
     plan = plan or draw_plan(seed)
     world = World(
@@ -135,7 +136,7 @@ def _heal(world: World, clients: SimClients, plan: Plan) -> None:
         world.run_until(
             lambda last=last: bool(last.index),  # type: ignore[misc]
             HEAL_TIME_S,
-            f"group {group} takes a write after the faults",
+            f"group {group} accepts a write after the faults",
         )
         world.run_until(
             lambda read=read: bool(read.index),  # type: ignore[misc]

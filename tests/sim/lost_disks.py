@@ -1,4 +1,4 @@
-"""A node that starts on an empty disk under its old name, and knows no more what it promised."""
+"""Histories in which a node restarts with an empty disk and has forgotten its promises."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ RETURN_S = (0.0, 3.0)
 
 
 class EmptyDisk(SimDisk):
-    """In place of one that was lost. What was committed with the help of the lost one stays
-    committed, so that is still counted as a holder: whether its loss costs anything is tested.
+    """An empty disk that replaces a lost one.
+
+    The commit check still counts entries on the lost disk as durable, because they were when they
+    were committed. The other checks then show whether losing them does any harm.
     """
 
     def __init__(self, lost: SimDisk, *, node: int) -> None:
@@ -28,8 +30,9 @@ class EmptyDisk(SimDisk):
 
 
 def lose_disk(world: World, number: int, voters: int, *, damaged: bool = False) -> None:
-    """The node dies, and comes back a little later with nothing. damaged: it knows that it had
-    something, which it set aside.
+    """Crash a node, and restart it a little later with an empty disk.
+
+    With `damaged`, the node knows that it had data, as it does after a quarantine.
     """
     world.crash(number)
     node = world.nodes[number]
@@ -43,13 +46,13 @@ def lose_disk(world: World, number: int, voters: int, *, damaged: bool = False) 
 
 
 def grow(world: World) -> None:
-    """The first step of those that there are makes a group larger."""
+    """Request the first available membership change of each group, which enlarges the group."""
     for group in world.groups:
         world.change_members(group, 0.0)
 
 
 def plan_of(seed: int) -> Plan:
-    """A history without changes of the configuration, of a group that survives one lost disk."""
+    """Return a plan without membership changes, for a group that tolerates one lost disk."""
     drawn = draw_plan(seed)
     faults = tuple(fault for fault in drawn.faults if fault.kind != "membership")
     nodes = max(3, drawn.nodes)
@@ -57,9 +60,11 @@ def plan_of(seed: int) -> Plan:
 
 
 def run_with_lost_disk(seed: int, *, damaged: bool = False, joins: int = 0) -> History:
-    """One disk is lost in the middle of the faults. Raises PropertyError.
+    """Run a history in which one disk is lost during the faults.
 
-    joins: how often, around that time, a spare node is to join or to vote.
+    Raises PropertyError.
+
+    `joins` is the number of times that a spare node is added or promoted around that time.
     """
     plan = plan_of(seed)
     if joins:
@@ -76,9 +81,9 @@ def run_with_lost_disk(seed: int, *, damaged: bool = False, joins: int = 0) -> H
 
 
 def leader_after_all_are_lost(seed: int, *, damaged: bool) -> int | None:
-    """Three nodes that had a leader come back with nothing; the one they elect within 10 s."""
+    """Wipe all three nodes of a cluster, and return the leader that they elect within 10 s."""
     world = World(seed, nodes=3)
-    world.run_until(lambda: world.leader(1) is not None, 5.0, "somebody leads")
+    world.run_until(lambda: world.leader(1) is not None, 5.0, "a leader is elected")
     for number in world.nodes:
         lose_disk(world, number, 3, damaged=damaged)
     world.run(RETURN_S[1] + 10.0)
@@ -86,7 +91,7 @@ def leader_after_all_are_lost(seed: int, *, damaged: bool) -> int | None:
 
 
 def run_first_start(seed: int) -> History:
-    """All nodes begin with empty disks, and cannot tell whether they ever lived."""
+    """Run a history in which all nodes start with empty disks, as on a first start."""
     plan = plan_of(seed)
 
     def schedule(world: World) -> None:

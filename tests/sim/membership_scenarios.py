@@ -1,4 +1,4 @@
-"""Directed scenarios of members that come and go (thesis chapter 4; row 11)."""
+"""Directed scenarios for membership changes (Raft thesis chapter 4)."""
 
 from __future__ import annotations
 
@@ -17,12 +17,16 @@ def _led(voters: int, *, spares: int = 0) -> Scene:
 
 
 def one_change_at_a_time() -> Scene:
-    """A change waits until the one before is committed, and names the version that it expects
-    (thesis section 4.1): otherwise two majorities need not meet.
+    """A change is rejected while another is uncommitted, or if it expects the wrong version.
+
+    Otherwise two majorities could be disjoint (thesis section 4.1).
     """
     scene = _led(3)
     first = scene.change(1, (1, 2))
-    hold(scene.appended(first) and scene.voters(1) == [1, 2], "progress: in force when appended")
+    hold(
+        scene.appended(first) and scene.voters(1) == [1, 2],
+        "progress: a change takes effect when it is appended",
+    )
     second = scene.change(1, (1,))
     hold(
         [type(outcome) for outcome in scene.outcomes[second]] == [ChangeRefused],
@@ -31,7 +35,7 @@ def one_change_at_a_time() -> Scene:
     scene.settle()
     scene.live_s(0.2)
     late = scene.change(1, (1,), version=1)
-    reason = "version 2 is in force, not 1"
+    reason = "the configuration has version 2, not 1"
     hold(
         scene.outcomes[late] == [ChangeRefused(late, GROUP, reason)],
         "version: a change of a stale controller is appended",
@@ -40,7 +44,7 @@ def one_change_at_a_time() -> Scene:
 
 
 def change_is_undone() -> Scene:
-    """A configuration that is truncated is in force no more (thesis section 4.1)."""
+    """A configuration is reverted when its log entry is truncated (thesis section 4.1)."""
     scene = _led(3)
     scene.change(1, (1, 2))
     scene.drop(1)
@@ -53,7 +57,7 @@ def change_is_undone() -> Scene:
 
 
 def change_survives_a_restart() -> Scene:
-    """After a restart the configuration is that of the log, not that of birth (row 11)."""
+    """After a restart, a replica uses the configuration in its log, not its initial one."""
     scene = _led(3)
     scene.change(1, (1, 2))
     scene.settle()
@@ -61,14 +65,14 @@ def change_survives_a_restart() -> Scene:
     scene.power_cut(1, 2)
     hold(
         scene.voters(1) == [1, 2] and scene.voters(2) == [1, 2],
-        "membership: after a restart the configuration of birth is in force",
+        "membership: the initial configuration is in effect after a restart",
     )
     scene.elect(1, 2)
     return scene
 
 
 def learners_have_no_vote() -> Scene:
-    """Learners get every entry, count for nothing, and hold no elections (thesis section 4.2.1)."""
+    """Learners receive every entry, but neither count nor campaign (thesis section 4.2.1)."""
     scene = _led(3, spares=2)
     for learners in ((4,), (4, 5)):
         scene.change(1, (1, 2, 3), learners)
@@ -89,7 +93,7 @@ def learners_have_no_vote() -> Scene:
 
 
 def stranger_never_campaigns() -> Scene:
-    """A replica that is no member, and knows of none, does not make itself leader (row 11)."""
+    """A replica that is not a member and knows no members does not elect itself."""
     scene = _led(3, spares=1)
     log = scene.log(4)
     scene.time_out(4)
@@ -101,7 +105,7 @@ def stranger_never_campaigns() -> Scene:
 
 
 def promotion_waits_for_the_log() -> Scene:
-    """A learner that lacks much of the log is not promoted yet; then it is, and its vote counts."""
+    """A learner that is far behind is promoted only after it has caught up, and then votes."""
     scene = _led(3, spares=1)
     scene.change(1, (1, 2, 3), (4,))
     scene.settle(1, 2, 3)
@@ -121,8 +125,10 @@ def promotion_waits_for_the_log() -> Scene:
 
 
 def promotion_waits_for_an_answer() -> Scene:
-    """A learner that has never answered is not promoted, however short the log is: with a voter
-    lost, nothing could be decided any more, not even that the learner's node shall make it.
+    """A learner that has never responded is not promoted, however short the log is.
+
+    With one voter lost, the group could commit nothing, not even the decision to create the
+    learner.
     """
     scene = _led(3, spares=1)
     scene.change(1, (1, 2, 3), (4,))
@@ -131,7 +137,7 @@ def promotion_waits_for_an_answer() -> Scene:
     hold(not scene.appended(early), "promotion: a voter that may not exist costs the majority")
     scene.propose(1, b"value")
     scene.settle(1, 2)
-    hold(scene.values(1) == [b"value"], "progress: two of three decide")
+    hold(scene.values(1) == [b"value"], "progress: two of three voters commit")
     scene.settle(1, 2, 4)
     scene.live_s(0.2, 1, 2, 4)
     hold(scene.appended(scene.change(1, (1, 2, 3, 4))), "progress: it is promoted")
@@ -139,8 +145,9 @@ def promotion_waits_for_an_answer() -> Scene:
 
 
 def promotion_waits_for_one_that_died() -> Scene:
-    """A learner that had caught up and answers no more is not promoted: with a voter lost as well
-    nothing could be decided any more.
+    """A learner that had caught up but no longer responds is not promoted.
+
+    If a voter were lost as well, the group could commit nothing.
     """
     scene = _led(3, spares=1)
     scene.change(1, (1, 2, 3), (4,))
@@ -155,8 +162,9 @@ def promotion_waits_for_one_that_died() -> Scene:
 
 
 def promotion_of_one_that_forgot() -> Scene:
-    """A learner that comes back on an empty disk is not promoted, however far its log goes: it
-    would never vote, and cost the majority for good (row 12).
+    """A learner that restarts with an empty disk is not promoted, however complete its log is.
+
+    It would never vote, and would permanently weaken the majority.
     """
     scene = _led(3, spares=1)
     scene.change(1, (1, 2, 3), (4,))
@@ -166,15 +174,16 @@ def promotion_of_one_that_forgot() -> Scene:
     scene.recall(4, 1)
     scene.live_s(1.0)
     hold(scene.log(4) == scene.log(1), "progress: the learner catches up")
-    hold(scene.disks[4].load(GROUP).amnesic, "amnesia: a learner cannot know what it promised")
+    hold(scene.disks[4].load(GROUP).amnesic, "rejoin: a learner cannot finish rejoining")
     late = scene.change(1, (1, 2, 3, 4))
     hold(not scene.appended(late), "promotion: a voter that never votes costs the majority")
     return scene
 
 
 def members_change_while_one_forgot() -> Scene:
-    """A voter on an empty disk votes again also when the members change before it knows what it
-    promised: once they are an odd number (amnesia.py).
+    """A rejoining voter votes again after a membership change, once the voter count is odd.
+
+    The proof in consensus/rejoin.py explains why an even count is not enough.
     """
     scene = _led(3, spares=2)
     scene.lose_disk(3)
@@ -184,23 +193,24 @@ def members_change_while_one_forgot() -> Scene:
         scene.settle(1, 2, 4)
         scene.live_s(0.2, 1, 2, 4)
         scene.drop(3)
-    hold(scene.disks[3].load(GROUP).amnesic, "progress: nobody has told n3 anything")
+    hold(scene.disks[3].load(GROUP).amnesic, "progress: n3 has received no recall reply")
     scene.live_s(1.0)
     hold(scene.voters(3) == [1, 2, 3, 4], "progress: n3 has the new configuration")
-    hold(scene.disks[3].load(GROUP).amnesic, "amnesia: of four voters that may be too few")
+    hold(scene.disks[3].load(GROUP).amnesic, "rejoin: n3 finishes with an even number of voters")
     for wanted in (((1, 2, 3, 4), (5,)), ((1, 2, 3, 4, 5), ())):
         scene.change(1, *wanted)
         scene.live_s(1.0)
-    hold(not scene.disks[3].load(GROUP).amnesic, "amnesia: n3 never votes again")
+    hold(not scene.disks[3].load(GROUP).amnesic, "rejoin: n3 never votes again")
     scene.drop(1)
     scene.elect(3, 2, 4, 5)
     return scene
 
 
 def change_that_needs_one_that_forgot() -> Scene:
-    """A leader that was replaced, with the help of a voter whose disk is lost now, removes its
-    successor. What it appended proves nothing to the one that forgot: it is not committed, and with
-    that one's help two leaders would commit (row 12).
+    """An uncommitted configuration from a deposed leader does not let a voter finish rejoining.
+
+    The leader was replaced with the help of a voter that then lost its disk, and it now removes its
+    successor. If that voter accepted the change as proof, two leaders could commit.
     """
     scene = _led(3)
     scene.lose(1, 2, 3)
@@ -221,13 +231,14 @@ def change_that_needs_one_that_forgot() -> Scene:
     scene.drop(2)
     for _ in range(3):
         scene.recall(3, 1)
-    hold(scene.disks[3].load(GROUP).amnesic, "amnesia: n3 votes by a change that is not committed")
+    hold(scene.disks[3].load(GROUP).amnesic, "rejoin: n3 votes because of an uncommitted change")
     return scene
 
 
 def leader_removes_itself() -> Scene:
-    """A leader that is removed commits that without counting itself, and hands over (thesis
-    section 4.2.2). No request is lost.
+    """A leader commits its own removal without counting itself, and transfers leadership.
+
+    No request is lost (thesis section 4.2.2).
     """
     scene = _led(3)
     scene.propose(1, b"before")
@@ -240,7 +251,7 @@ def leader_removes_itself() -> Scene:
     scene.settle()
     scene.live_s(0.3)
     (leader,) = scene.leaders()
-    hold(leader in (2, 3), "progress: another one leads")
+    hold(leader in (2, 3), "progress: another node leads")
     scene.propose(leader, b"after")
     scene.live_s(0.3)
     hold(scene.values(2) == scene.values(3) == [b"before", b"after"], "nothing is lost")
@@ -248,15 +259,16 @@ def leader_removes_itself() -> Scene:
 
 
 def leader_on_its_way_out_is_still_needed() -> Scene:
-    """A leader that appended its own removal, and lost its leadership before anybody else had
-    that, still campaigns: its log may be the only one that can win (thesis section 4.2.2).
+    """A deposed leader still campaigns if only its own log contains its uncommitted removal.
+
+    Its log may be the only one that can win an election (thesis section 4.2.2).
     """
     scene = _led(2)
     scene.change(1, (2,))
     scene.drop(1)
     scene.pass_s(0.6)
     scene.step(1)
-    hold(scene.leaders() == [] and scene.voters(1) == [2], "progress: n1 leads no more")
+    hold(scene.leaders() == [] and scene.voters(1) == [2], "progress: n1 has stepped down")
     scene.drop(1)
     scene.campaign(2)
     scene.settle()
@@ -264,13 +276,14 @@ def leader_on_its_way_out_is_still_needed() -> Scene:
     scene.elect(1, 2)
     scene.settle()
     scene.live_s(0.2)
-    hold(scene.leaders() == [2] and scene.voters(2) == [2], "progress: n2 leads, alone")
+    hold(scene.leaders() == [2] and scene.voters(2) == [2], "progress: n2 leads as the only voter")
     return scene
 
 
 def newcomer_wins_with_an_old_vote() -> Scene:
-    """A voter that does not know of a new one yet votes for it all the same: else a majority that
-    is alive could not elect (thesis section 4.1, last paragraph).
+    """A voter grants its vote to a new voter that it does not know yet.
+
+    Otherwise a live majority could fail to elect a leader (thesis section 4.1, last paragraph).
     """
     scene = _led(2, spares=1)
     scene.change(1, (1, 2), (3,))
@@ -278,7 +291,7 @@ def newcomer_wins_with_an_old_vote() -> Scene:
     scene.live_s(0.2)
     scene.change(1, (1, 2, 3))
     scene.settle(1, 3)
-    hold(scene.voters(2) == [1, 2], "progress: n2 has not heard of it")
+    hold(scene.voters(2) == [1, 2], "progress: n2 has not received the change")
     scene.drop(1)
     scene.elect(3, 2)
     scene.settle(2, 3)
@@ -287,7 +300,7 @@ def newcomer_wins_with_an_old_vote() -> Scene:
 
 
 def removed_node_disturbs_nobody() -> Scene:
-    """A removed node that never heard of it times out in vain (thesis section 4.2.3)."""
+    """A node that does not know of its removal cannot disrupt the group (thesis section 4.2.3)."""
     scene = _led(3)
     scene.change(1, (1, 2))
     scene.settle(1, 2)

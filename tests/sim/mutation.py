@@ -1,6 +1,7 @@
-"""Takes out, one at a time, what keeps a replica safe, and shows what sees it: `make mutants`.
+"""Mutation testing of the Raft code, run by `make mutants`.
 
-Most of them are faults of pysyncobj, which node/consensus corrects.
+Each mutant removes one safety mechanism, and the output names the check that detects it. Most
+mutants restore a defect of pysyncobj that node/consensus corrects.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ SEEDS_MAX = 40
 
 @dataclass(frozen=True)
 class Mutant:
-    """Lines of node/consensus, each under the name of its module, and what they become."""
+    """A named change to node/consensus, as a diff with each line under the name of its module."""
 
     name: str
     row: int  # the number of the fault in the transcripts of the scenarios
     diff: str
 
     def changes(self) -> dict[str, list[tuple[str, str]]]:
-        """By module: texts, and what they become."""
+        """Return the (original text, replacement) pairs of this mutant, by module."""
         found: dict[str, list[tuple[str, str]]] = {}
         module = old = ""
         for line in self.diff.splitlines():
@@ -128,7 +129,7 @@ MUTANTS = (
         + return True""",
     ),
     Mutant(
-        "a loner elects itself",
+        "a non-member elects itself",
         11,
         """election
         - index = journal.configuration_index
@@ -163,7 +164,7 @@ MUTANTS = (
         + for n in self.peers]""",
     ),
     Mutant(
-        "vote after amnesia",
+        "vote while rejoining",
         12,
         """journal
         - self.amnesic, self.lost = stored.amnesic, stored.lost
@@ -191,7 +192,7 @@ MUTANTS = (
 
 
 def rewritten(journal: Journal) -> tuple[tuple[LogWrite, ...], list[LogWrite]]:
-    """This turn's writes and the next one's: what is kept is removed, and written again."""
+    """Return the writes of this step and the next, which delete and rewrite the retained log."""
     writes, group = tuple(journal._writes), journal._group
     first = journal.__dict__.pop("rewrite_from", journal.last_index + 1)
     kept = tuple(journal.entries(first, journal.last_index, 1 << 40))
@@ -202,7 +203,7 @@ def rewritten(journal: Journal) -> tuple[tuple[LogWrite, ...], list[LogWrite]]:
 
 @contextmanager
 def applied(mutant: Mutant) -> Iterator[None]:
-    """What is run meanwhile has the fault."""
+    """Apply a mutant to the Raft code for the duration of the `with` block."""
     with ExitStack() as stack:
         for module, changes in mutant.changes().items():
             stack.enter_context(mutated(f"mailraft.node.consensus.{module}", *changes))
@@ -210,7 +211,7 @@ def applied(mutant: Mutant) -> Iterator[None]:
 
 
 def caught_by(mutant: Mutant) -> Iterator[tuple[str, str]]:
-    """(scenario or seed, property that failed): every scenario, then the first history."""
+    """Yield each scenario, and then the first seed, that detects a mutant, with the failure."""
     for scenario in (*SCENARIOS, *FAILOVER_SCENARIOS, *MEMBERSHIP_SCENARIOS, *SNAPSHOT_SCENARIOS):
         failed = _failure(mutant, scenario)
         if failed:
@@ -223,7 +224,10 @@ def caught_by(mutant: Mutant) -> Iterator[tuple[str, str]]:
 
 
 def _failure(mutant: Mutant, run: Callable[[], object]) -> str:
-    """Any loud failure counts: a property, the engine's own checks, or pysyncobj's."""
+    """Run a check with a mutant applied, and return its error, or "" if it passes.
+
+    Any exception counts, whether it comes from a property, the engine or pysyncobj.
+    """
     with applied(mutant), redirect_stderr(StringIO()):
         try:
             run()
@@ -233,7 +237,7 @@ def _failure(mutant: Mutant, run: Callable[[], object]) -> str:
 
 
 def main() -> int:
-    """A line per mutant; 1 when one survives."""
+    """Print one line per mutant, and return 1 if any mutant survives."""
     survivors = 0
     for mutant in MUTANTS:
         where, failed = next(caught_by(mutant), ("", ""))

@@ -1,4 +1,4 @@
-"""What must hold of a finished history. Each check names its property in what it raises."""
+"""The properties of a finished history. Each check names its property in its error."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from tests.sim.world import World
 
 
 def check_all(world: World, operations: Iterable[Operation]) -> None:
-    """Of a world in which all is quiet again. Raises PropertyError."""
+    """Check all properties of a world that has recovered from its faults. Raises PropertyError."""
     check_log_matching(world)
     for group in world.groups:
         check_history(world, group, [op for op in operations if op.group == group])
 
 
 def check_log_matching(world: World) -> None:
-    """Raft section 5.3: two logs that hold the same (index, term) are the same up to there."""
+    """Check that two logs with the same (index, term) are equal up to it (Raft section 5.3)."""
     for group in world.groups:
         logs = []
         for node in world.nodes.values():
@@ -44,11 +44,10 @@ def _compare(group: int, a: dict[int, tuple[int, bytes]], b: dict[int, tuple[int
 
 
 def check_history(world: World, group: int, operations: Iterable[Operation]) -> None:
-    """Nothing acknowledged lost, each append once, and linearizability per account.
+    """Check that each acknowledged append is stored exactly once and reads are linearizable.
 
-    All operations are ordered by their log index, so it is enough that this order agrees with real
-    time (what completed before another began stands before it) and that reads saw what precedes
-    them.
+    The log index orders all operations. It is therefore enough to check that this order agrees with
+    real time, and that each read saw everything that precedes it.
     """
     states = _states(world, group)
     done = [operation for operation in operations if operation.index]
@@ -57,14 +56,14 @@ def check_history(world: World, group: int, operations: Iterable[Operation]) -> 
         if operation.value is None:
             past = contents[bisect_right(indexes, operation.index)]
             if operation.seen != past:
-                raise PropertyError(f"linearizability: {operation} did not see its past")
+                raise PropertyError(f"linearizability: {operation} did not see all earlier writes")
         elif contents[-1].split(b",").count(operation.value) != 1:
             raise PropertyError(f"nothing acknowledged lost: {operation} is not there once")
     _check_real_time(done)
 
 
 def _states(world: World, group: int) -> dict[bytes, tuple[list[int], list[bytes]]]:
-    """Per account: where it changed, and its content before the first change and after each."""
+    """Return each account's change indexes, and its contents initially and after each change."""
     states: dict[bytes, tuple[list[int], list[bytes]]] = {}
     seen: set[bytes] = set()
     for index, payload in world.watch.applied_entries(group):
@@ -72,7 +71,7 @@ def _states(world: World, group: int) -> dict[bytes, tuple[list[int], list[bytes
             continue
         account, value = payload.split(b":", 1)
         if value in seen:
-            continue  # a retry
+            continue  # This entry is a retry.
         seen.add(value)
         indexes, contents = states.setdefault(account, ([], [b""]))
         indexes.append(index)
@@ -81,7 +80,7 @@ def _states(world: World, group: int) -> dict[bytes, tuple[list[int], list[bytes
 
 
 def _place(operation: Operation) -> int:
-    """Where it stands in the order of all: a read behind the entry up to which it saw."""
+    """Return an operation's rank in the total order. A read follows the last entry that it saw."""
     return 2 * operation.index + (operation.value is None)
 
 
@@ -95,6 +94,6 @@ def _check_real_time(done: list[Operation]) -> None:
             position += 1
         if _place(operation) < highest:
             raise PropertyError(
-                f"linearizability: {operation} stands at {operation.index}, before "
-                f"{highest // 2}, which was complete when it began"
+                f"linearizability: {operation} is ordered at {operation.index}, before "
+                f"{highest // 2}, which had completed when it began"
             )

@@ -1,4 +1,4 @@
-"""QUORUM reads in a simulated cluster: the same positions, asked one by one, and the same rule."""
+"""QUORUM reads in a simulated cluster, using the production positions and the production rule."""
 
 from __future__ import annotations
 
@@ -26,12 +26,14 @@ class _Read:
     wanted: int
     began: float
     positions: list[Position]
-    index: int = 0  # up to where it saw; 0: it was not served
+    index: int = 0  # The applied index that the read saw, or 0 if it was not served.
     complete: bool = False
 
 
 class QuorumReads:
-    """Begins a read every EVERY_S at a node that runs; `check` judges those that were served."""
+    """Starts a QUORUM read on a running node every EVERY_S seconds; `check` verifies the
+    results.
+    """
 
     def __init__(self, world: World, rule: Rule = covers) -> None:
         self.world, self._rule = world, rule
@@ -43,7 +45,7 @@ class QuorumReads:
         return [read for read in self.reads if read.complete]
 
     def check(self) -> None:
-        """A complete read shows every append that was acknowledged before it began."""
+        """Check that each complete read includes every append acknowledged before it began."""
         clients = self.world.clients
         assert isinstance(clients, SimClients)
         for read in self.complete:
@@ -75,7 +77,7 @@ class QuorumReads:
         self._gathered(read)
 
     def _ask(self, read: _Read, number: int) -> None:
-        """There and back, on a network of its own: gRPC gives up on what is cut."""
+        """Query a node for its position over a separate channel, which fails if the link is cut."""
         world = self.world
 
         def there() -> None:

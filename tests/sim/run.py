@@ -1,4 +1,4 @@
-"""Runs many histories and counts what happened in them: `make sim SEEDS=n SEED0=k`."""
+"""Runs many random histories and prints their event counts: `make sim SEEDS=n SEED0=k`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CHUNK = 5
 
 
 def counts_of(history: History) -> Counter[str]:
-    """What happened in a history, by name."""
+    """Count the operations, faults and elections in a history."""
     done = history.acknowledged
     return Counter(
         {
@@ -32,7 +32,7 @@ def counts_of(history: History) -> Counter[str]:
 
 
 def run_chunk(first: int, *, end: int) -> tuple[Counter[str], str]:
-    """Counts of the seeds from `first`, and the report of one that failed."""
+    """Run one chunk of seeds from `first`, and return its counts and any failure report."""
     counts: Counter[str] = Counter()
     for seed in range(first, min(first + CHUNK, end)):
         try:
@@ -43,7 +43,10 @@ def run_chunk(first: int, *, end: int) -> tuple[Counter[str], str]:
 
 
 def main(argv: list[str]) -> int:
-    """Prints the counts; at the first failure its seed and a minimal transcript, and answers 1."""
+    """Run the histories and print the counts.
+
+    At the first failure, print its seed and a minimal transcript instead, and return 1.
+    """
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=150)
     parser.add_argument("--seed0", type=int, default=0)

@@ -1,5 +1,8 @@
-"""Directed scenarios. Each answers its Scene, whose transcript stands in testdata/. A docstring is
-the promise, and heads the transcript; its rows are the faults of pysyncobj in mutation.py.
+"""Directed Raft scenarios.
+
+Each scenario returns its Scene, whose transcript is stored in testdata/. Its docstring states the
+property that it tests, and is the heading of the transcript. mutation.py checks that the scenarios
+detect the defects of pysyncobj.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ Scenario = Callable[[], Scene]
 
 
 def hold(condition: object, promise: str) -> None:
-    """Raises PropertyError(promise) when the condition does not hold."""
+    """Raise PropertyError with the text `promise` if the condition is false."""
     if not condition:
         raise PropertyError(promise)
 
@@ -27,9 +30,7 @@ def hold(condition: object, promise: str) -> None:
 
 
 def figure_7() -> Scene:
-    """Whatever followers lack or have too much, the leader brings their logs to its own (Raft
-    figure 7).
-    """
+    """A leader makes its followers' logs match its own, whatever they contain (Raft figure 7)."""
     scene = Scene(
         7,
         logs={
@@ -52,8 +53,9 @@ def figure_7() -> Scene:
 
 
 def figure_8_overwritten() -> Scene:
-    """An entry of an old term is not committed by counting its copies (Raft section 5.4.2, figure
-    8 c and d): a later leader may still replace it.
+    """An entry of an earlier term is not committed by counting its replicas.
+
+    A later leader may still overwrite it (Raft section 5.4.2, figure 8 c and d).
     """
     scene = _figure_8_until_c()
     hold(scene.status(1).commit_index < 3, "commit rule: an old term's entry counts by copies")
@@ -66,27 +68,27 @@ def figure_8_overwritten() -> Scene:
 
 
 def figure_8_committed() -> Scene:
-    """Once an entry of its own term is on a majority, so is all that precedes it (figure 8 e)."""
+    """Committing an entry of the leader's term commits all earlier entries (Raft figure 8 e)."""
     scene = _figure_8_until_c()
     scene.settle(1, 2, 3)
     hold(scene.values(1) == [b"old"], "progress: the old entry is committed below the new one")
-    scene.campaign(5)  # its log is behind a majority's now
+    scene.campaign(5)  # Its log is now older than those of a majority.
     scene.settle()
     hold(scene.leaders() == [1] or not scene.status(5).leading, "leader completeness: n5 leads")
     return scene
 
 
 def _figure_8_until_c() -> Scene:
-    scene = Scene(5, settings=replace(SETTINGS, message_bytes=1))  # an entry a message
+    scene = Scene(5, settings=replace(SETTINGS, message_bytes=1))  # Each message carries one entry.
     scene.elect(1)
     scene.live_s(0.2)
-    scene.propose(1, b"old")  # (a): reaches n2 only
+    scene.propose(1, b"old")  # (a): The entry reaches only n2.
     scene.deliver(1, 2)
     scene.drop(1, 2)
-    scene.elect(5, 3, 4)  # (b): its own entry at 3 reaches nobody
+    scene.elect(5, 3, 4)  # (b): Its own entry at index 3 reaches nobody.
     scene.power_cut(5)
-    scene.elect(1, 2, 3)  # (c): it is elected again ...
-    for _ in range(2):  # ... learns that n3 lacks the old entry, and sends it
+    scene.elect(1, 2, 3)  # (c): n1 is elected again.
+    for _ in range(2):  # It learns that n3 lacks the old entry, and sends it.
         scene.deliver(1, 3)
         scene.deliver(3, 1)
     held = [number for number in (1, 2, 3) if (3, 1) in scene.log(number)]
@@ -98,8 +100,8 @@ def _figure_8_until_c() -> Scene:
 
 
 def returning_node() -> Scene:
-    """A node that comes back from a partition deposes no healthy leader (thesis section 9.6;
-    row 7).
+    """A node that returns from a partition does not depose a healthy leader (thesis section
+    9.6).
     """
     scene = Scene(3)
     scene.elect(1)
@@ -123,8 +125,9 @@ def returning_node() -> Scene:
 
 
 def lower_term_is_answered() -> Scene:
-    """A leader of a lower term is told so and steps down: otherwise a node whose term rose alone
-    would never follow again (Raft section 5.1; row 7).
+    """A leader with a lower term is notified of the higher term and steps down.
+
+    Otherwise a node whose term rose in isolation would never follow again (Raft section 5.1).
     """
     scene = Scene(3)
     scene.elect(1)
@@ -133,11 +136,12 @@ def lower_term_is_answered() -> Scene:
     scene.step(1)
     scene.deliver(1, 2)
     scene.pass_s(0.45)
-    scene.deliver(2, 1)  # slowly: so n1 still leads, while n2 has not heard of it for a while ...
+    # This reply is slow, so n1 still leads although n2 has not heard from it for a while.
+    scene.deliver(2, 1)
     scene.pass_s(0.1)
     scene.time_out(3)
     scene.deliver(3, 2)
-    scene.deliver(2, 3)  # ... and would vote for n3, but never hears of the election
+    scene.deliver(2, 3)  # n2 would vote for n3, but never receives the vote request.
     scene.drop(3)
     hold(scene.status(3).term == 2, "progress: n3 is a candidate in term 2")
     scene.live_s(0.6)
@@ -150,17 +154,17 @@ def lower_term_is_answered() -> Scene:
 
 
 def duplicate_votes(voters: int) -> Scene:
-    """A vote that arrives twice counts once (Raft section 5.2; row 6)."""
+    """A vote that arrives twice is counted once (Raft section 5.2)."""
     scene = Scene(voters)
     for candidate in (1, 2):
         scene.campaign(candidate)
-    for candidate in (1, 2):  # both win their pre-vote ...
+    for candidate in (1, 2):  # Both candidates win their pre-vote.
         for a_to_b in (True, False):
             for voter in (3, 4):
                 scene.deliver(*((candidate, voter) if a_to_b else (voter, candidate)))
         scene.pass_s(2 * SETTINGS.heartbeat_s)
     scene.drop_between(1, 2)
-    scene.deliver(1, 3)  # ... and ask for votes in the same term
+    scene.deliver(1, 3)  # Both then request votes in the same term.
     scene.put(3, 1, 2 * scene.take(3, 1))
     scene.deliver(3, 1)
     for other in range(4, voters + 1):
@@ -175,17 +179,17 @@ def duplicate_votes(voters: int) -> Scene:
 
 
 def duplicate_votes_of_four() -> Scene:
-    """A vote that arrives twice counts once, of four voters (as during every move)."""
+    """A duplicated vote is counted once in a group of four voters, as exists during every move."""
     return duplicate_votes(4)
 
 
 def duplicate_votes_of_five() -> Scene:
-    """A vote that arrives twice counts once, of five voters."""
+    """A duplicated vote is counted once in a group of five voters."""
     return duplicate_votes(5)
 
 
 def vote_of_an_earlier_life() -> Scene:
-    """A vote of a replica that is not in the configuration does not count (rows 6 and 12)."""
+    """A vote from an incarnation that is not in the configuration does not count."""
     scene = Scene(3)
     scene.campaign(1)
     stranger = raft_pb2.Envelope(
@@ -195,19 +199,19 @@ def vote_of_an_earlier_life() -> Scene:
         vote_reply=raft_pb2.VoteReply(granted=True, pre_vote=True),
     )
     scene.step(1, Received(2, 1, raft_pb2.ExchangeRequest(envelopes=[stranger])))
-    hold(scene.status(1).term == 0, "election safety: a stranger's vote counts")
+    hold(scene.status(1).term == 0, "election safety: the vote of a non-member counts")
     return scene
 
 
 def vote_waits_for_the_disk() -> Scene:
-    """A vote is on disk before it is said: a power cut must not let it be given again (row 1)."""
+    """A vote is durable before it is sent, so that a power failure cannot cause a second vote."""
     scene = Scene(3)
     scene.flushing.discard(3)
     scene.campaign(1)
     scene.deliver(1, 3)
-    scene.deliver(3, 1)  # pre-votes rest on nothing
+    scene.deliver(3, 1)  # A pre-vote does not wait for a flush.
     scene.deliver(1, 3)
-    scene.deliver(3, 1)  # the vote would: it is not on disk yet
+    scene.deliver(3, 1)  # The vote does wait, and it is not durable yet.
     if not scene.leaders():
         scene.flush(3)
         scene.deliver(3, 1)
@@ -223,24 +227,24 @@ def vote_waits_for_the_disk() -> Scene:
 
 
 def stale_acknowledgement() -> Scene:
-    """An acknowledgement of an older term commits nothing in this one (Raft section 5.3; row 4)."""
+    """An acknowledgement from an earlier term commits nothing in this term (Raft section 5.3)."""
     scene = Scene(5)
     scene.elect(1)
     scene.live_s(0.2)
     for value in (b"a", b"b", b"c"):
         scene.propose(1, value)
     scene.deliver(1, 2)
-    late = scene.take(2, 1)  # n2 acknowledges 3, 4 and 5 of term 1, slowly
+    late = scene.take(2, 1)  # n2's acknowledgement of entries 3 to 5 in term 1 is delayed.
     scene.drop(1)
-    scene.elect(3, 4, 5)  # term 2
-    scene.settle(2, 3, 4, 5)  # n2 gives up what it had
+    scene.elect(3, 4, 5)  # This starts term 2.
+    scene.settle(2, 3, 4, 5)  # n2's entries are overwritten.
     scene.deliver(3, 1)
     scene.settle(1, 3, 4, 5)
     scene.live_s(0.2)
-    scene.elect(1, 3, 4, 5)  # term 3, index 4
+    scene.elect(1, 3, 4, 5)  # This starts term 3, at index 4.
     scene.drop(2, 3, 5)
     scene.propose(1, b"d")
-    scene.settle(1, 4)  # two of five have it
+    scene.settle(1, 4)  # Two of the five voters have the entry.
     scene.put(2, 1, late)
     scene.deliver(2, 1)
     hold(scene.values(1) == [], "durable majority: an old acknowledgement counts")
@@ -248,7 +252,7 @@ def stale_acknowledgement() -> Scene:
 
 
 def single_voter_flushes_first() -> Scene:
-    """A group of one commits only what is on its disk (Raft section 5.3; row 5)."""
+    """A group with one voter commits an entry only after it is durable (Raft section 5.3)."""
     scene = Scene(1)
     scene.flushing.clear()
     scene.campaign(1)
@@ -262,8 +266,9 @@ def single_voter_flushes_first() -> Scene:
 
 
 def nothing_is_sent_twice() -> Scene:
-    """Without faults each entry travels once to each follower, however late the acknowledgements
-    (row 3: stock goes back to what was acknowledged, and sends the rest again).
+    """Without faults, each entry is sent to each follower once, however late the replies are.
+
+    Unmodified pysyncobj returns to the acknowledged index and resends the rest.
     """
     scene = Scene(3)
     scene.elect(1)
@@ -289,7 +294,7 @@ def nothing_is_sent_twice() -> Scene:
 
 
 def stopped_leader() -> Scene:
-    """A leader that was stopped and continued leads no more, within an election timeout (row 8)."""
+    """A leader that was paused and resumed steps down within an election timeout."""
     scene = Scene(3)
     scene.elect(1)
     scene.live_s(0.2)
@@ -301,14 +306,14 @@ def stopped_leader() -> Scene:
 
 
 def hung_disk() -> Scene:
-    """A leader whose disk hangs hands over; what followers have on disk, the next one commits."""
+    """A leader with a hung disk transfers leadership, and its successor commits its entries."""
     scene = Scene(3)
     scene.elect(1)
     scene.live_s(0.2)
     scene.flushing.discard(1)
     scene.propose(1, b"value")
     scene.live_s(0.9)
-    hold(scene.leaders() == [1], "progress: a slow disk is no reason yet")
+    hold(scene.leaders() == [1], "progress: a briefly slow disk does not cause a transfer")
     scene.live_s(0.4)
     (leader,) = scene.leaders()
     hold(leader != 1, "progress: leadership moves")
@@ -318,8 +323,9 @@ def hung_disk() -> Scene:
 
 
 def leader_is_found_again() -> Scene:
-    """A follower that gave its leader up learns of it from the next heartbeat, also when nothing is
-    written: so it serves reads again.
+    """A follower that timed out learns its leader from the next heartbeat, and serves reads.
+
+    This also works when nothing is being written.
     """
     scene = Scene(3)
     scene.elect(1)
@@ -335,29 +341,30 @@ def leader_is_found_again() -> Scene:
 
 
 def transfer_under_load() -> Scene:
-    """A transfer loses no request: those before it are committed by the new leader, those that
-    come meanwhile are sent on to it (thesis section 3.10; row 17).
+    """A leadership transfer loses no request (thesis section 3.10).
+
+    The new leader commits earlier requests, and requests during the transfer are redirected to it.
     """
     scene = Scene(3)
     scene.elect(1)
     scene.live_s(0.2)
-    scene.propose(1, b"before")  # on its way to n2, which is asked to take over
+    scene.propose(1, b"before")  # The entry is in flight to n2, the transfer target.
     scene.transfer(1, 2)
     held = scene.propose(1, b"meanwhile")
-    hold(not scene.outcomes.get(held), "transfer: a proposal is appended behind the target's back")
+    hold(not scene.outcomes.get(held), "transfer: a proposal is appended during the transfer")
     scene.settle()
     hold(scene.leaders() == [2], "progress: n2 leads")
     scene.live_s(0.2)
     hold(
         scene.outcomes[held] == [Rejected(held, GROUP, replica_id(2, 1))],
-        "transfer: the waiting request is told the new leader",
+        "transfer: the deferred request is redirected to the new leader",
     )
     hold(all(scene.values(n) == [b"before"] for n in (1, 2, 3)), "transfer: a request is lost")
     return scene
 
 
 def transfer_to_a_dead_target() -> Scene:
-    """A transfer that does not come about holds requests for one election timeout, no longer."""
+    """A failed leadership transfer delays requests for at most one election timeout."""
     scene = Scene(3)
     scene.elect(1)
     scene.live_s(0.2)
@@ -367,7 +374,7 @@ def transfer_to_a_dead_target() -> Scene:
     scene.live_s(0.4, 1, 3)
     hold(not scene.outcomes.get(held), "transfer: the proposal waits")
     scene.live_s(0.3, 1, 3)
-    hold(scene.leaders() == [1] and scene.appended(held), "progress: the leader goes on")
+    hold(scene.leaders() == [1] and scene.appended(held), "progress: the leader continues")
     hold(scene.values(1) == [b"patient"], "progress: the proposal is committed")
     return scene
 
@@ -376,9 +383,7 @@ def transfer_to_a_dead_target() -> Scene:
 
 
 def read_at_a_deposed_leader() -> Scene:
-    """A leader that was replaced and does not know it answers no read (thesis section 6.4;
-    row 9).
-    """
+    """A leader that does not know that it was deposed serves no read (thesis section 6.4)."""
     scene = Scene(3)
     scene.elect(1)
     scene.live_s(0.2)
@@ -394,14 +399,15 @@ def read_at_a_deposed_leader() -> Scene:
     scene.live_s(0.2)
     hold(
         [type(outcome) for outcome in scene.outcomes[token]] == [ReadRefused],
-        "linearizability: the read is refused",
+        "linearizability: the read is rejected",
     )
     return scene
 
 
 def read_at_a_new_leader() -> Scene:
-    """A new leader answers no read before an entry of its own term is committed: until then it may
-    not know of all that was (thesis section 6.4, step 1).
+    """A new leader serves no read until it has committed an entry in its own term.
+
+    Until then it may not know everything that is committed (thesis section 6.4, step 1).
     """
     scene = Scene(3)
     scene.elect(1)
@@ -429,9 +435,7 @@ def read_at_a_new_leader() -> Scene:
 
 
 def read_at_a_follower() -> Scene:
-    """A follower asks its leader for the index and serves the read itself; one round serves all
-    reads that wait.
-    """
+    """A follower gets a read index from its leader, and one round serves all waiting reads."""
     scene = Scene(3)
     scene.elect(1)
     scene.live_s(0.2)

@@ -1,8 +1,8 @@
-"""A hand-driven cluster for directed scenarios: nothing moves but what the scenario moves.
+"""A manually driven cluster for directed scenarios, in which nothing happens by itself.
 
-Every node runs the Host of production over a SimDisk. Messages wait in their links until they are
-delivered, flushes until they are made (unless `flushing` says at once), and time stands still.
-The transcript tells what happened, one line each.
+Every node runs the production Raft host on a SimDisk. Messages stay in their links until the
+scenario delivers them, flushes wait until it makes them (unless the node is in `flushing`), and
+time stands still. The transcript records one event per line.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ from mailraft.node.consensus.settings import Settings
 from mailraft.node.engine.snapshot import SnapshotSource
 
 GROUP = 1
-# Nobody campaigns by itself: deadlines lie far away, and a scenario brings one forward.
-# What may wait for a while is due at the next turn, since time stands still.
+# No node campaigns by itself: election deadlines are far away until a scenario advances one. Time
+# stands still, so short delays are set to zero and expire in the next step.
 SETTINGS = Settings(
     election_timeout_min_s=0.5, election_timeout_max_s=1e6, commit_notice_s=0.0, read_patience_s=0.0
 )
@@ -62,10 +62,11 @@ TIMEOUT_S = SETTINGS.election_timeout_min_s
 
 
 class Scene:
-    """Nodes 1..voters, each a voter of one group, and behind them `spares` that are no members
-    yet. `logs` are the terms of the entries that they
-    begin with (from index 2 on, behind the birth entry), on disk; `terms` their current ones, where
-    that is not the last entry's.
+    """A manually driven Raft group with `voters` voters and `spares` nodes that are not members.
+
+    Nodes are numbered from 1. `logs` gives the terms of each node's initial durable entries,
+    starting at index 2. `terms` gives a node's current term if it differs from that of its last
+    entry.
     """
 
     def __init__(
@@ -86,11 +87,12 @@ class Scene:
         self.disks = {n: SimDisk(node=n) for n in range(1, voters + spares + 1)}
         self.hosts: dict[int, Host] = {}
         self.links: dict[tuple[int, int], deque[bytes]] = {}
-        self.flushing = set(self.disks)  # nodes whose flushes take no time
-        self.outcomes: dict[int, list[Outcome]] = {}  # by token
+        self.flushing = set(self.disks)  # The nodes whose flushes complete immediately.
+        self.outcomes: dict[int, list[Outcome]] = {}  # By token.
         self.applied: dict[int, list[Entry]] = {n: [] for n in self.disks}
-        self.entry_bytes: dict[tuple[int, int], int] = {}  # sent, by link
-        self.snapshots_wanted: set[tuple[int, int]] = set()  # sending node, receiving replica
+        self.entry_bytes: dict[tuple[int, int], int] = {}  # The payload bytes sent on each link.
+        # Each item is (sending node, receiving replica).
+        self.snapshots_wanted: set[tuple[int, int]] = set()
         self._written: dict[int, int] = {}
         self._durable: dict[int, int] = {}
         self._tokens = 0
@@ -119,7 +121,9 @@ class Scene:
                 self.step(other, PeerDown(number), PeerUp(number))
 
     def power_cut(self, *numbers: int) -> None:
-        """What these nodes did not flush is gone, and so is what is on its way to and from them."""
+        """Restart nodes after a power failure, which loses unflushed writes and messages in
+        flight.
+        """
         self._note(f"power cut at {_names(numbers)}")
         for number in numbers:
             self.disks[number].crash()
@@ -127,15 +131,15 @@ class Scene:
             self.start(number)
 
     def lose_disk(self, number: int) -> None:
-        """It comes back under its old name with nothing."""
-        self._note(f"n{number} comes back on an empty disk")
+        """Restart a node with an empty disk, under its old replica id."""
+        self._note(f"n{number} restarts with an empty disk")
         self.disks[number] = SimDisk(node=number)
         self.disks[number].create_group(GROUP, _replica(number), self.birth, amnesic=True)
         self.watch.forgets(GROUP, number)
         self.start(number)
 
     def recall(self, number: int, leader: int) -> None:
-        """It asks the leader what it may have forgotten: is told the term, and asks in that."""
+        """Let a rejoining node query its leader twice: once to learn the term, and again in it."""
         for _ in range(2):
             self.pass_s(SETTINGS.heartbeat_s)
             self.step(number)
@@ -143,8 +147,8 @@ class Scene:
             self.deliver(leader, number)
 
     def begin_again(self, number: int) -> None:
-        """Its replica is fetched again, because it was damaged (node/runtime/hosting.py)."""
-        self._note(f"the replica of n{number} begins again, empty")
+        """Recreate a node's replica empty, as the repair of a damaged replica does."""
+        self._note(f"the replica of n{number} is recreated empty")
         disk, host = self.disks[number], self.hosts[number]
         host.remove_group(GROUP)
         disk.remove_group(GROUP)
@@ -153,7 +157,7 @@ class Scene:
         host.add_group(self.now, GROUP, disk.load(GROUP), disk.log(GROUP))
 
     def step(self, number: int, *events: Event) -> None:
-        """A turn; with `flushing`, another one whenever something became durable."""
+        """Run a Raft step on a node, and further steps for as long as it has immediate work."""
         inbox = list(events)
         while True:
             ready = self.hosts[number].step(self.now, inbox, self._durable[number])
@@ -220,13 +224,13 @@ class Scene:
             self.links[a, b].append(frame.SerializeToString())
 
     def deliver(self, a: int, b: int) -> None:
-        """Everything on its way from a to b, one frame a turn."""
+        """Deliver all frames in flight from node `a` to node `b`, one per step."""
         for _ in range(len(self.links[a, b])):
             data = self.links[a, b].popleft()
             self.step(b, Received(a, 1, raft_pb2.ExchangeRequest.FromString(data)))
 
     def drop(self, *nodes: int) -> None:
-        """Everything on its way to or from these nodes is lost."""
+        """Drop all frames in flight to or from the given nodes."""
         for (a, b), link in self.links.items():
             if a in nodes or b in nodes:
                 link.clear()
@@ -236,7 +240,7 @@ class Scene:
         self.links[b, a].clear()
 
     def take(self, a: int, b: int) -> list[bytes]:
-        """Hold back what is on its way from a to b: the network may deliver it later, or twice."""
+        """Remove and return the frames in flight from `a` to `b`, to delay or duplicate them."""
         taken = list(self.links[a, b])
         self.links[a, b].clear()
         return taken
@@ -245,7 +249,7 @@ class Scene:
         self.links[a, b].extend(frames)
 
     def settle(self, *nodes: int) -> None:
-        """Deliver among these nodes (all, when none is named) until nothing is on its way."""
+        """Deliver frames among the given nodes (by default all) until none is in flight."""
         among = set(nodes or self.hosts)
         for _ in range(200):
             busy = [link for link in sorted(self.links) if self.links[link] and set(link) <= among]
@@ -253,20 +257,20 @@ class Scene:
                 return
             for link in busy:
                 self.deliver(*link)
-        raise PropertyError("progress: the messages do not come to an end")
+        raise PropertyError("progress: the nodes never stop exchanging messages")
 
-    # ---- what a scenario asks for ----------------------------------------------------------------
+    # ---- actions of a scenario -------------------------------------------------------------------
 
     def pass_s(self, seconds: float) -> None:
         self.now += seconds
 
     def campaign(self, number: int) -> None:
-        """The leader is silent for an election timeout, and this node is the first to notice."""
+        """Let an election timeout pass, and make this node the first to notice it."""
         self.pass_s(TIMEOUT_S + 0.01)
         self.time_out(number)
 
     def time_out(self, number: int) -> None:
-        """Only this node thinks that the leader is silent."""
+        """Expire the election timer of this node only."""
         self._note(f"n{number} times out")
         host = self.hosts[number]
         host._groups[GROUP].election.call_in(-1.0)
@@ -274,11 +278,12 @@ class Scene:
         self.step(number)
 
     def elect(self, number: int, *voters: int) -> None:
-        """Make it leader with the voices of these (all, when none is named); its first entry is
-        on its way then, and has arrived nowhere.
+        """Make a node the leader with the votes of `voters` (by default all other nodes).
+
+        Afterwards its first entry is in flight, but has not been delivered.
         """
         self.campaign(number)
-        for _ in range(2):  # pre-votes, votes
+        for _ in range(2):  # One round of pre-votes and one of votes.
             for a_to_b in (True, False):
                 for voter in voters or set(self.hosts) - {number}:
                     self.deliver(*((number, voter) if a_to_b else (voter, number)))
@@ -287,31 +292,31 @@ class Scene:
         raise PropertyError(f"progress: n{number} does not win its election")
 
     def lose(self, number: int, *peers: int) -> None:
-        """The streams of these peers to a node break; what it sends may still arrive."""
+        """Break the streams from `peers` to a node. Frames that the node sends may still arrive."""
         for peer in peers:
             self._note(f"n{peer} loses its stream to n{number}")
             self.step(peer, PeerDown(number))
 
     def reconnect(self, number: int, *peers: int) -> None:
-        """... and are open again."""
+        """Reopen the streams from `peers` to a node."""
         for peer in peers:
             self.step(peer, PeerUp(number))
 
     def propose(self, number: int, value: bytes) -> int:
-        """Ask a node for an entry; answers a token for `outcomes`."""
+        """Propose a value on a node, and return the token of the proposal in `outcomes`."""
         self._tokens += 1
-        self._note(f"n{number} is asked for {value.decode()}")
+        self._note(f"n{number} receives the proposal {value.decode()}")
         self.step(number, Propose(GROUP, self._tokens, EntryKind.COMMAND, value))
         return self._tokens
 
     def read(self, number: int) -> int:
         self._tokens += 1
-        self._note(f"n{number} is asked for a read index")
+        self._note(f"n{number} receives a ReadIndex request")
         self.step(number, ReadIndex(GROUP, self._tokens))
         return self._tokens
 
     def transfer(self, number: int, target: int) -> None:
-        self._note(f"n{number} is asked to hand over to n{target}")
+        self._note(f"n{number} is asked to transfer leadership to n{target}")
         self.step(number, Transfer(GROUP, _replica(target)))
 
     def retire(self, number: int) -> None:
@@ -319,17 +324,17 @@ class Scene:
         self.step(number, Retire())
 
     def snapshot(self, number: int) -> SnapshotInHand:
-        """What a node has applied, as it is now: `bring` may take its time."""
+        """Take a snapshot of a node's applied state, which `deliver_snapshot` can deliver later."""
         source = self.disks[number].snapshot(GROUP)
         self._note(f"n{number} begins a snapshot at {source.applied.index}/t{source.applied.term}")
         return SnapshotInHand(_replica(number), source)
 
     def bring(self, number: int, snapshot: SnapshotInHand) -> None:
-        """A snapshot arrives at a node."""
+        """Deliver a snapshot to a node and pass it to its Raft host."""
         self.step(number, self.receive(number, snapshot))
 
     def receive(self, number: int, snapshot: SnapshotInHand) -> SnapshotArrived:
-        """A snapshot is on a node's disk, whole; its host is to be told."""
+        """Write a snapshot to a node's disk, and return the event that announces it to the host."""
         disk, source = self.disks[number], snapshot.source
         generation = disk.burn_generation(GROUP)
         disk.flush()
@@ -352,12 +357,12 @@ class Scene:
         *,
         version: int | None = None,
     ) -> int:
-        """Ask a leader for other members; it expects the version that is in force there."""
+        """Request a configuration change on a node, by default based on its current version."""
         self._tokens += 1
         if version is None:
             version = self.configuration(number).version
         told = f"voters {_names(voters)}" + (f", learners {_names(learners)}" if learners else "")
-        self._note(f"n{number} is asked for {told}")
+        self._note(f"n{number} is asked to change the configuration to {told}")
         wanted = ChangeConfiguration(
             GROUP,
             self._tokens,
@@ -369,14 +374,14 @@ class Scene:
         return self._tokens
 
     def live_s(self, seconds: float, *nodes: int) -> None:
-        """Time passes among these nodes (all, when none is named) as it does when all is well."""
+        """Let time pass normally among the given nodes (by default all), with heartbeats."""
         for _ in range(round(seconds / SETTINGS.heartbeat_s)):
             self.pass_s(SETTINGS.heartbeat_s)
             for number in nodes or self.hosts:
                 self.step(number)
             self.settle(*nodes)
 
-    # ---- what it looks at ------------------------------------------------------------------------
+    # ---- queries ---------------------------------------------------------------------------------
 
     def status(self, number: int) -> GroupStatus:
         status = self.hosts[number].status(GROUP)
@@ -384,7 +389,7 @@ class Scene:
         return status
 
     def configuration(self, number: int) -> Configuration:
-        """The latest in its log."""
+        """Return the latest configuration in a node's log."""
         configuration = self.hosts[number].configuration(GROUP)
         assert configuration is not None
         return configuration
@@ -396,12 +401,14 @@ class Scene:
         return [number for number in self.hosts if self.status(number).leading]
 
     def values(self, number: int) -> list[bytes]:
-        """What this node applied, in order."""
+        """Return the command payloads that a node has applied, in order."""
         commands = (e for e in self.applied[number] if e.kind is EntryKind.COMMAND)
         return [entry.payload for entry in commands]
 
     def log(self, number: int) -> list[tuple[int, int]]:
-        """(index, term) of every entry behind the birth entry."""
+        """Return the (index, term) of every entry in a node's log after the implicit first
+        entry.
+        """
         disk = self.disks[number]
         last = disk.load(GROUP).last_index
         entries = disk.log(GROUP).entries(2, last, 1 << 30)
@@ -419,7 +426,7 @@ class Scene:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInHand:
-    """A snapshot on its way."""
+    """A snapshot in transit from its sender."""
 
     sender: ReplicaId
     source: SnapshotSource

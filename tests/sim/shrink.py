@@ -1,4 +1,4 @@
-"""From a failing seed to the fewest faults that still break the same property."""
+"""Reduces a failing seed to the fewest faults that still violate the same property."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TRANSCRIPT_LINES = 60
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """What broke, in which plan, and what was going on."""
+    """A property violation, with the plan that caused it and the end of its transcript."""
 
     plan: Plan
     error: str
@@ -25,20 +25,20 @@ class Failure:
         return "\n".join(
             [
                 f"seed {plan.seed}: {self.error}",
-                f"again: make sim SEEDS=1 SEED0={plan.seed}",
-                "the fewest faults found that break it:",
+                f"to reproduce: make sim SEEDS=1 SEED0={plan.seed}",
+                "the smallest failing plan that was found:",
                 f"  {plan.nodes} nodes, {plan.spares} spares, {plan.groups} groups",
                 f"  {plan.clients} clients, flushes of {plan.flush_s} s",
                 f"  {plan.network}, clocks off by {plan.clock_skew}",
                 *map(str, plan.faults),
-                "... its end:",
+                "the end of its transcript:",
                 *self.transcript,
             ]
         )
 
 
 def failure_of(plan: Plan, *, trace: bool = False) -> Failure | None:
-    """Run a plan; None when every promise is kept."""
+    """Run a plan, and return its failure, or None if all properties hold."""
     worlds: list[World] = []
 
     def watch(world: World) -> None:
@@ -55,7 +55,7 @@ def failure_of(plan: Plan, *, trace: bool = False) -> Failure | None:
 
 
 def shrink(seed: int) -> Failure | None:
-    """The failure of a seed, made small; None when it does not fail."""
+    """Return the smallest failure that can be derived from a seed, or None if the seed passes."""
     smallest = failure_of(draw_plan(seed))
     if smallest is None:
         return None
@@ -75,7 +75,7 @@ def shrink(seed: int) -> Failure | None:
 
 
 def _smaller(plan: Plan) -> Iterator[Plan]:
-    """Plans with something taken away, the most first."""
+    """Yield simpler variants of a plan, starting with the largest reductions."""
     faults = plan.faults
     size = (len(faults) + 1) // 2
     while size:

@@ -1,4 +1,4 @@
-"""Directed scenarios about the start of the log: compaction, and snapshots (rows 14 to 16)."""
+"""Directed scenarios for log compaction and snapshots."""
 
 from __future__ import annotations
 
@@ -11,18 +11,19 @@ from mailraft.node.common.interfaces import replica_id
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.messages import SnapshotSent
 
-# A follower's needs keep nothing: what is cut off gets a snapshot.
+# No entries are retained for a lagging follower, so a partitioned one needs a snapshot.
 SMALL = replace(SETTINGS, compaction=CompactionLimits(entries_max=6, follower_bytes_max=0))
 
 
 def base_index(scene: Scene, number: int) -> int:
-    """Where a node's log begins."""
+    """Return the base index of a node's log."""
     return scene.disks[number].load(GROUP).base.index
 
 
 def behind_the_log() -> Scene:
-    """A follower below the start of its leader's log is asked whether it holds that, says no, and
-    gets a snapshot; from there on it takes entries as before.
+    """A follower that rejects an append at the base of its leader's log receives a snapshot.
+
+    After the snapshot it receives entries as before.
     """
     scene = Scene(3, settings=SMALL)
     scene.elect(1)
@@ -33,22 +34,23 @@ def behind_the_log() -> Scene:
     hold(base_index(scene, 1) > 2, "progress: the leader's log is compacted")
     scene.drop(3)
     scene.live_s(1.0)
-    hold((1, replica_id(3, 1)) in scene.snapshots_wanted, "progress: a snapshot is wanted")
+    hold((1, replica_id(3, 1)) in scene.snapshots_wanted, "progress: a snapshot is requested")
     scene.bring(3, scene.snapshot(1))
     scene.step(1, SnapshotSent(GROUP, replica_id(3, 1)))
     scene.propose(1, b"after")
     scene.live_s(0.3)
     hold(
         scene.values(3) == [b"after"] and scene.status(3) == _followed(scene, 3),
-        "progress: n3 goes on behind the snapshot",
+        "progress: n3 continues after the snapshot",
     )
     hold(scene.disks[3].applied(GROUP) == scene.disks[1].applied(GROUP), "digests: n3 is equal")
     return scene
 
 
 def snapshot_for_an_earlier_life() -> Scene:
-    """A snapshot that was on its way when its receiver was damaged and began again is not for that
-    one: it neither comes to life nor is acknowledged. The next one is.
+    """A snapshot is neither installed nor acknowledged if its receiver was recreated meanwhile.
+
+    The next snapshot is installed normally.
     """
     scene = Scene(3, settings=SMALL)
     scene.elect(1)
@@ -61,7 +63,8 @@ def snapshot_for_an_earlier_life() -> Scene:
     scene.begin_again(3)
     scene.step(3, arrived)
     hold(
-        scene.disks[3].applied(GROUP)[0] == 1, "one life: the snapshot for the earlier one is live"
+        scene.disks[3].applied(GROUP)[0] == 1,
+        "unique incarnations: the snapshot for the earlier replica is installed",
     )
     scene.drop(3)
     scene.live_s(0.2)
@@ -79,16 +82,14 @@ def _followed(scene: Scene, number: int) -> object:
 
 
 def late_snapshot() -> Scene:
-    """A snapshot that comes late takes nothing away: what its receiver has acknowledged beyond it
-    stays, and is there when it counts (row 16).
-    """
+    """A delayed snapshot does not remove the later entries that its receiver has acknowledged."""
     scene = Scene(3)
     scene.elect(1)
     scene.settle()
     scene.propose(1, b"in the snapshot")
     scene.deliver(1, 2)
     scene.propose(1, b"acknowledged")
-    scene.deliver(1, 3)  # n3 has both, and is not told what is committed of it
+    scene.deliver(1, 3)  # n3 has both entries, but does not know that they are committed.
     scene.deliver(2, 1)
     snapshot = scene.snapshot(1)
     scene.deliver(3, 1)
@@ -106,8 +107,9 @@ def late_snapshot() -> Scene:
 
 
 def power_cut_while_compacting() -> Scene:
-    """Compaction moves the start of the log and touches nothing that is kept: a power cut behind
-    it takes nothing that was acknowledged (row 14).
+    """A power failure after compaction loses no acknowledged entry.
+
+    Compaction only moves the start of the log, and does not rewrite the retained entries.
     """
     scene = Scene(3, settings=SMALL)
     scene.elect(1)
@@ -118,11 +120,12 @@ def power_cut_while_compacting() -> Scene:
     scene.deliver(1, 2)
     scene.drop_between(1, 3)
     scene.deliver(2, 1)
-    scene.drop_between(1, 2)  # n2 is told with the next entry what is committed
+    scene.drop_between(1, 2)  # n2 learns the commit index with the next entry.
     scene.flushing.discard(2)
     scene.propose(1, b"acknowledged")
     scene.drop_between(1, 3)
-    scene.deliver(1, 2)  # the others are committed now, n2 applies them and compacts its log
+    # The earlier entries are now committed, so n2 applies them and compacts its log.
+    scene.deliver(1, 2)
     hold(base_index(scene, 2) > 2, "progress: n2 compacts its log")
     scene.flush(2)
     scene.deliver(2, 1)
@@ -140,8 +143,9 @@ def power_cut_while_compacting() -> Scene:
 
 
 def lost_disk() -> Scene:
-    """A voter that comes back on an empty disk elects nobody who lacks what it had acknowledged;
-    once it holds the leader's log again, it votes (row 12).
+    """A voter with an empty disk does not elect a candidate that lacks what it had acknowledged.
+
+    It votes again once it has the leader's log.
     """
     scene = Scene(3)
     scene.elect(1)
@@ -156,10 +160,10 @@ def lost_disk() -> Scene:
     scene.campaign(3)
     scene.settle(2, 3)
     hold(not scene.status(3).leading, "leader completeness: n3 leads without the entry")
-    scene.step(1)  # it has heard nobody, and leads no more
+    scene.step(1)  # n1 has had no contact with a quorum, so it steps down.
     scene.elect(1, 3)
     scene.live_s(1.0)
-    hold(not scene.disks[2].load(GROUP).amnesic, "progress: n2 knows again what it has to know")
+    hold(not scene.disks[2].load(GROUP).amnesic, "progress: n2 has finished rejoining")
     hold(b"acknowledged" in scene.values(2), "nothing acknowledged lost: n2 does not get it")
     for number in (1, 3):
         scene.drop(number)

@@ -1,4 +1,4 @@
-"""Snapshots between simulated nodes: packs that take their time, and break off."""
+"""Snapshot transfers between simulated nodes, which take time and can be interrupted."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ RETRY_S = 0.3
 
 @dataclass(slots=True)
 class _Sending:
-    """One snapshot on its way; void once either end has died."""
+    """One snapshot in transit. It is abandoned if the sender or the receiver crashes."""
 
     group: GroupId
     sender: ReplicaId
@@ -34,15 +34,16 @@ class _Sending:
 
 @dataclass(slots=True)
 class Snapshots:
-    """Carries out what hosts want of snapshots."""
+    """Transfers the snapshots that the simulated Raft hosts request."""
 
     world: World
     installed: int = 0
     received: int = 0
-    _receiving: set[tuple[int, int, GroupId]] = field(default_factory=set)  # node, life, group
+    # Each item is (node, process run, group).
+    _receiving: set[tuple[int, int, GroupId]] = field(default_factory=set)
 
     def carry_out(self, node: SimNode, ready: Ready) -> None:
-        """Begin what `ready` wants, and finish what it has decided."""
+        """Start the snapshot transfers that a Ready requests, and finish those that it decided."""
         for wanted in ready.snapshots_wanted:
             self._begin(node, wanted.group, wanted.replica)
         for taken in ready.snapshots_taken:
@@ -68,14 +69,14 @@ class Snapshots:
         self.world.after(self.world.chance.uniform(*range_s), do)
 
     def _ends(self, sending: _Sending) -> tuple[SimNode, SimNode] | None:
-        """Both nodes, unless one has died; whoever is left is told."""
+        """Return the sender and the receiver, or None after aborting a transfer that has failed."""
         sender, receiver = (
             self.world.nodes[node_of(replica)] for replica in (sending.sender, sending.receiver)
         )
         link = (sender.number, receiver.number)
         alive = receiver.host is not None and receiver.life == sending.lives[1]
         if sender.host is None or sender.life != sending.lives[0]:
-            return None  # the receiver will give its half up, or is given another
+            return None  # The receiver will discard its partial snapshot, or receive another one.
         if not alive or link in self.world.cut or self.world.chance.random() < 0.05:
             self._sent(sending, (RETRY_S, 2 * RETRY_S))
             return None
@@ -87,7 +88,7 @@ class Snapshots:
             return
         _, receiver = ends
         if sending.sink is None:
-            # Burnt and synced before the first row is ingested.
+            # The generation is reserved durably before the first row is ingested.
             sending.generation = receiver.disk.burn_generation(sending.group)
             receiver.disk.flush()
             sending.sink = receiver.disk.receive(sending.group, sending.generation)

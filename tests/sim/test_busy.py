@@ -1,4 +1,4 @@
-"""Nodes that had no turn for a while, and have not read yet what came meanwhile."""
+"""A node that was stalled, and has not read its messages yet, does not blame its peers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ GROUP = 1
 
 
 def hold(world: World, number: int, for_s: float) -> None:
-    """Nothing runs at a node, and when it goes on, it reads late what has arrived."""
+    """Stall a node, and delay its reading of the messages that arrived during the stall."""
     node = world.nodes[number]
     world.stop(number)
     world.run(for_s)
@@ -19,7 +19,7 @@ def hold(world: World, number: int, for_s: float) -> None:
 
 
 def led_by(world: World, number: int) -> int:
-    """Whom a node follows, or 0."""
+    """Return the leader that a node follows, or 0 if it knows none."""
     host = world.nodes[number].host
     assert host is not None
     status = host.status(GROUP)
@@ -28,7 +28,7 @@ def led_by(world: World, number: int) -> int:
 
 
 def test_a_busy_follower_keeps_its_leader() -> None:
-    """It was not the leader that was silent."""
+    """A follower that was stalled does not conclude that its leader was silent."""
     world = World(1)
     world.run(3.0)
     leader = world.leader(GROUP)
@@ -42,8 +42,8 @@ def test_a_busy_follower_keeps_its_leader() -> None:
     assert world.leader(GROUP) == leader
 
 
-def test_a_busy_leader_goes_on() -> None:
-    """Its followers have answered; and one that is really alone still steps down."""
+def test_a_stalled_leader_keeps_leading() -> None:
+    """A stalled leader whose followers responded stays leader; a partitioned one steps down."""
     world = World(2)
     world.run(3.0)
     leader = world.leader(GROUP)
@@ -57,8 +57,8 @@ def test_a_busy_leader_goes_on() -> None:
     assert led_by(world, leader) != own
 
 
-def test_a_leader_that_is_late_again_and_again_stays() -> None:
-    """Answers lie there unread for two of its turns; its followers hear it in time."""
+def test_a_leader_that_stalls_repeatedly_keeps_leading() -> None:
+    """A leader stays in office although it repeatedly reads its followers' responses late."""
     world = World(3)
     world.run(3.0)
     leader = world.leader(GROUP)

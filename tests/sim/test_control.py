@@ -1,6 +1,6 @@
-"""Controllers move replicas while nodes die, messages are late and leaders change: control_world.
+"""Controllers move replicas safely while nodes crash, messages are late and leaders change.
 
-MAILRAFT_SIM_SEEDS and MAILRAFT_SIM_SEED0 simulate more histories, as in `make sim`.
+MAILRAFT_SIM_SEEDS and MAILRAFT_SIM_SEED0 select more histories, as in `make sim`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ALL_NODES = range(1, len(HOSTS) + 1)
 
 
 def move(world: ControlWorld, shard: int = 1) -> tuple[str, int, int]:
-    """Begin to move a replica of a shard: the job, the node it is on, and where it goes."""
+    """Start moving a replica of a shard, and return the job id, source node and target node."""
     on = [each.node_id for each in world.replicas_of(shard)]
     apart = [node for node in (1, 2, 3, 6, 7) if node not in on]
     spec = job_pb2.MoveSpec(shard=shard, from_node_id=on[0], to_node_id=apart[0])
@@ -36,7 +36,7 @@ def move(world: ControlWorld, shard: int = 1) -> tuple[str, int, int]:
 
 
 def ask_something(world: ControlWorld, chance: Random) -> None:
-    """What an operator may come up with."""
+    """Perform a random operator action, such as a move, a drain or a cancellation."""
     node = chance.choice([each.id for each in world.map.nodes])
     there = [each for each in world.map.nodes if each.state == cluster_pb2.NODE_STATE_ACTIVE]
     spec = job_pb2.JobSpec()
@@ -68,7 +68,10 @@ def ask_something(world: ControlWorld, chance: Random) -> None:
 
 
 def disturb(world: ControlWorld, chance: Random, lost: list[int]) -> None:
-    """One node at a time is away for a while, and one of them for good."""
+    """Inject a random fault.
+
+    One node is down temporarily at a time, and one may be lost forever.
+    """
     away = [node for node in world.nodes.values() if not node.serving and not node.gone]
     for node in away:
         if node.number not in lost and chance.random() < 0.08:
@@ -93,7 +96,7 @@ def disturb(world: ControlWorld, chance: Random, lost: list[int]) -> None:
 
 
 def history(seed: int) -> ControlWorld:
-    """A cluster with faults, and then without: raises PropertyError."""
+    """Run a cluster with random faults, and then let it recover. Raises PropertyError."""
     world, chance, lost = ControlWorld(seed, HOSTS, SHARDS), Random(~seed), list[int]()
     world.faults = True
     for _ in range(FAULT_STEPS):
@@ -101,7 +104,7 @@ def history(seed: int) -> ControlWorld:
             ask_something(world, chance)
         disturb(world, chance, lost)
         world.step()
-    for number in lost:  # a drained one would be waited for
+    for number in lost:  # The controller would wait forever for a lost node that is drained.
         world.stay(number)
     world.calm(lost)
     return world
@@ -109,15 +112,17 @@ def history(seed: int) -> ControlWorld:
 
 @pytest.mark.parametrize("seed", range(SEED0, SEED0 + SEEDS))
 def test_jobs_end_and_leave_nothing_behind(seed: int) -> None:
-    """Once faults stop every job ends; then each shard has three voters on three hosts, no learner,
-    and no node has rows that the map does not place there. On the way no change ever costs a group
-    its majority, no member loses its rows, and no replica has two lives.
+    """After the faults stop, every job ends and the cluster matches its map.
+
+    Each shard then has three voters on three hosts and no learner, and no node stores a replica
+    that the map places elsewhere. Meanwhile no change costs a group its majority, no member loses
+    its data, and no replica id is reused.
     """
     history(seed)
 
 
 def deliveries_of_a_move() -> int:
-    """Without faults."""
+    """Return the number of controller actions that a move needs without faults."""
     world = ControlWorld(1, HOSTS, SHARDS)
     job, _, _ = move(world)
     world.calm()
@@ -131,8 +136,10 @@ def deliveries_of_a_move() -> int:
 def test_a_node_that_dies_at_any_step_of_a_move_changes_nothing(
     who: str, away: int, shard: int
 ) -> None:
-    """After each thing that a controller does: the job ends, with the shard where it was to be, or
-    (the target was away for so long that it was given up) where it was.
+    """A move ends correctly if a node crashes after any one of the controller's actions.
+
+    The replica ends up on the target, unless the target was down for so long that the move was
+    cancelled.
     """
     steps = deliveries_of_a_move()
     assert steps >= 6
@@ -162,9 +169,9 @@ def test_a_node_that_dies_at_any_step_of_a_move_changes_nothing(
             assert source not in on
 
 
-def test_a_target_that_is_dead_for_good_is_given_up() -> None:
-    """Before it votes: the learner goes, the move is cancelled, and the decommission that it was
-    part of finds another target.
+def test_a_move_to_a_permanently_lost_target_is_cancelled() -> None:
+    """If a learner's node is lost, its move is cancelled and the decommission picks a new
+    target.
     """
     world = ControlWorld(3, HOSTS, SHARDS)
     source = world.replicas_of(1)[0].node_id
@@ -182,9 +189,11 @@ def test_a_target_that_is_dead_for_good_is_given_up() -> None:
     assert not any(learner in group.members for group in world.groups.values())
 
 
-def test_a_new_replica_that_lost_what_it_had_is_given_up() -> None:
-    """It would never vote: it goes, the move says why it was cancelled, and the decommission that
-    it was part of places another one, maybe on the same node.
+def test_a_move_is_cancelled_if_the_new_replica_loses_its_data() -> None:
+    """A learner that lost its data is removed, because it could never vote.
+
+    The move reports why it was cancelled, and the decommission places another replica, possibly on
+    the same node.
     """
     world = ControlWorld(3, HOSTS, SHARDS)
     source = world.replicas_of(1)[0].node_id
@@ -203,9 +212,10 @@ def test_a_new_replica_that_lost_what_it_had_is_given_up() -> None:
     assert world.job(job).state == job_pb2.JOB_STATE_SUCCEEDED
 
 
-def test_who_is_silent_is_not_counted_on() -> None:
-    """However far its log goes: a learner that nobody has heard lately, or that stopped itself,
-    gets no vote, and the old replica stays while of the others only a minority is heard.
+def test_a_move_does_not_count_on_silent_replicas() -> None:
+    """A silent or stopped learner is not promoted, however complete its log is.
+
+    The old replica also stays while only a minority of the other voters is responding.
     """
     world = ControlWorld(8, HOSTS, SHARDS)
     _, source, target = move(world)
@@ -234,13 +244,14 @@ def test_who_is_silent_is_not_counted_on() -> None:
 
 
 def without(seen: Observed, *silent: int) -> Observed:
-    """The same, but for some nodes that were not heard for longer than that."""
+    """Return a copy of the observations in which the given nodes have been silent for too long."""
     return replace(seen, silent_s={**seen.silent_s, **dict.fromkeys(silent, 2 * HEARD_LATELY_S)})
 
 
-def test_a_decommission_without_room_says_so_and_waits() -> None:
-    """Of three nodes one cannot go: nothing moves, no shard shrinks, and the job says what it waits
-    for, once. When a node joins it goes on by itself.
+def test_a_decommission_without_a_target_node_reports_that_and_waits() -> None:
+    """Decommissioning one of three nodes moves nothing, and reports once what it waits for.
+
+    The job continues by itself when another node joins.
     """
     world = ControlWorld(4, ("", "", ""), SHARDS)
     job = world.begin(job_pb2.JobSpec(decommission=job_pb2.DecommissionSpec(node_id=1)))
@@ -259,7 +270,7 @@ def test_a_decommission_without_room_says_so_and_waits() -> None:
 
 
 def test_a_dead_node_of_three_is_not_dropped() -> None:
-    """With nowhere to put its replicas they stay: it may come back, and then it counts."""
+    """The replicas of a dead node stay in place if no other node can take them."""
     world = ControlWorld(5, ("", "", ""), SHARDS)
     world.crash(3)
     for _ in range(100):
@@ -269,7 +280,7 @@ def test_a_dead_node_of_three_is_not_dropped() -> None:
 
 
 def test_a_drained_node_leads_nothing_until_it_is_undrained() -> None:
-    """Its leaders go, and come back when it may lead again; nothing else moves."""
+    """A drain moves only leadership, which returns when the node is undrained."""
     world = ControlWorld(6, ("", "", ""), 6)
     job = world.begin(job_pb2.JobSpec(drain=job_pb2.DrainSpec(node_id=2)))
     world.calm()
@@ -286,7 +297,7 @@ def test_a_drained_node_leads_nothing_until_it_is_undrained() -> None:
 
 @pytest.mark.parametrize("dies", [False, True])
 def test_a_drain_ends_also_when_the_node_dies(dies: bool) -> None:
-    """A node that is down leads nothing."""
+    """A drain completes even if the node crashes, because a node that is down leads nothing."""
     world = ControlWorld(7, ("", "", ""), SHARDS)
     job = world.begin(job_pb2.JobSpec(drain=job_pb2.DrainSpec(node_id=2)))
     world.step()
@@ -296,8 +307,8 @@ def test_a_drain_ends_also_when_the_node_dies(dies: bool) -> None:
     assert world.job(job).state == job_pb2.JOB_STATE_SUCCEEDED
 
 
-def test_a_drain_of_the_last_that_may_lead_says_so_and_waits() -> None:
-    """Better a leader on its way than none; when another may lead again the drain ends."""
+def test_a_drain_of_the_last_eligible_leader_reports_that_and_waits() -> None:
+    """A draining node keeps its leadership until another node is allowed to lead."""
     world = ControlWorld(9, ("", "", ""), SHARDS)
     drains = [job_pb2.JobSpec(drain=job_pb2.DrainSpec(node_id=number)) for number in (1, 2, 3)]
     *_, job = [world.begin(each) for each in drains]
@@ -312,7 +323,7 @@ def test_a_drain_of_the_last_that_may_lead_says_so_and_waits() -> None:
 
 @pytest.mark.parametrize("kind", ["drain", "decommission"])
 def test_a_node_whose_leaving_is_cancelled_stays(kind: str) -> None:
-    """It is active again before its job is over, and moves that began come to an end."""
+    """A node is active again when its cancelled drain or decommission ends, and moves finish."""
     world = ControlWorld(10, HOSTS, SHARDS)
     spec = job_pb2.JobSpec()
     getattr(spec, kind).node_id = 4

@@ -1,6 +1,6 @@
-"""The controller with one of its precautions taken out: the simulation must see it.
+"""The control simulation detects the removal of each of the controller's safety checks.
 
-What is not found by chance in a few histories has a test of its own in test_control.
+Defects that a few random histories do not find have their own tests in test_control.py.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Patch = pytest.MonkeyPatch
 
 
 def no_configuration_version(patch: Patch) -> None:
-    """A leader takes a change whatever version it was made for."""
+    """Make a leader accept a configuration change regardless of its expected version."""
     change = SimGroup.change
 
     def careless(group: SimGroup, asked: Change) -> bool:
@@ -36,7 +36,7 @@ def no_configuration_version(patch: Patch) -> None:
 
 
 def remove_before_promotion(patch: Patch) -> None:
-    """The old replica goes as soon as the new one is a learner."""
+    """Make a move remove the old replica as soon as the new one is a learner."""
     remove = moves._remove
 
     def early(
@@ -53,23 +53,23 @@ def remove_before_promotion(patch: Patch) -> None:
 
 
 def keep_left_over_learners(patch: Patch) -> None:
-    """Nobody removes a learner that a late message added."""
+    """Make the controller keep a learner that a delayed message added."""
     patch.setattr(planning, "_left_over", lambda _: iter(()))
 
 
 def wait_for_the_dead(patch: Patch) -> None:
-    """A move to a node that is dead for good is never given up."""
+    """Make the controller never cancel a move to a node that is permanently lost."""
     patch.setattr(Observed, "dead", lambda *_: False)
 
 
 def count_learners_as_replicas(patch: Patch) -> None:
-    """Placement sees four replicas where a learner is left over, and takes a voter away."""
+    """Make placement count a leftover learner as a replica, so that it removes a voter."""
     every = lambda shard: tuple(each.node_id for each in shard.replicas)  # noqa: E731
     patch.setattr(node_jobs, "_voting", every)
 
 
 def plan_from_old_jobs(patch: Patch) -> None:
-    """A controller goes on with the jobs that it knew when it led."""
+    """Make a deposed controller keep planning with the jobs that it last knew."""
     init = ControlWorld.__init__
 
     def careless(world: ControlWorld, *of: object) -> None:
@@ -80,7 +80,7 @@ def plan_from_old_jobs(patch: Patch) -> None:
 
 
 def record_what_is_old(patch: Patch) -> None:
-    """The map takes the configuration that is told last, not the newest."""
+    """Make the cluster map record the last reported configuration instead of the newest one."""
 
     def record(txn: Transaction, command: meta_pb2.MetaCommand, _: int) -> meta_pb2.MetaReply:
         machine._put_shard(txn, command.record_shard.shard)
@@ -102,17 +102,17 @@ MUTANTS: list[Callable[[Patch], None]] = [
 
 
 def histories() -> None:
-    """Until one breaks."""
+    """Run histories until one of them raises an error."""
     for seed in range(SEEDS_MAX):
         history(seed)
 
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_a_precaution_that_is_taken_out_is_missed(
+def test_removing_a_safety_check_is_detected(
     mutant: Callable[[Patch], None], monkeypatch: Patch
 ) -> None:
-    """A property breaks."""
+    """Each mutant of the controller violates a property in at least one history."""
     mutant(monkeypatch)
     with pytest.raises((PropertyError, AssertionError)) as broken:
         histories()

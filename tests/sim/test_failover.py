@@ -1,4 +1,4 @@
-"""How long a group has no leader, in simulated time, and how many elections that takes."""
+"""Measures, in simulated time, how long a failover takes and how many elections it needs."""
 
 from __future__ import annotations
 
@@ -9,22 +9,23 @@ from tests.sim.world import KEEPALIVE_S, World
 
 SEEDS = 15
 GROUPS = 4
-# From the moment that the streams break: half of all within the short timeouts, and a flush for
-# each vote; the rest within an election timeout more, after votes were shared.
+# These limits count from the moment that the streams break. Half of all failovers take only the
+# short timeout and one flush per vote. The others need up to one more election timeout, after a
+# split vote.
 NOTICED_P50_S, NOTICED_MAX_S = 0.45, 1.3
 TERMS_MAX = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Failover:
-    """Of all groups that a dead node led."""
+    """The longest failover time and the most elections among the groups that a dead node led."""
 
     took_s: float
     terms: int
 
 
 def fail_over(seed: int, nodes: int, *, unnoticed: bool) -> Failover:
-    """Cut the power of the node that leads group 1; the longest wait of its groups."""
+    """Cut the power of the leader of group 1, and measure the failover of all its groups."""
     world = World(seed, nodes=nodes, groups=GROUPS)
     world.run_until(lambda: all(map(world.leader, world.groups)), 5.0, "all groups have leaders")
     world.run(1.0)
@@ -34,7 +35,7 @@ def fail_over(seed: int, nodes: int, *, unnoticed: bool) -> Failover:
     before = {group: _term(world, group) for group in led}
     world.crash(dead, unnoticed=unnoticed)
     began_s = world.now
-    world.run_until(lambda: all(map(world.leader, led)), 5.0, "others lead in its place")
+    world.run_until(lambda: all(map(world.leader, led)), 5.0, "other nodes take over its groups")
     took_s = world.now - began_s
     return Failover(took_s, max(_term(world, group) - before[group] for group in led))
 
@@ -45,9 +46,7 @@ def _term(world: World, group: int) -> int:
 
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_killed_leader_is_replaced_at_once(nodes: int) -> None:
-    """That its streams broke is enough to know: followers do not wait for an election timeout, and
-    hardly ever get into each other's way.
-    """
+    """Followers react to broken streams without an election timeout, and rarely split the vote."""
     found = [fail_over(seed, nodes, unnoticed=False) for seed in range(SEEDS)]
     slowest_s = sorted(each.took_s for each in found)
     terms = [each.terms for each in found]
@@ -58,8 +57,8 @@ def test_a_killed_leader_is_replaced_at_once(nodes: int) -> None:
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_a_silent_end_costs_an_election_timeout(nodes: int) -> None:
-    """Where nothing tells that the leader is gone, its silence does, before keepalive."""
+def test_a_silent_failure_is_detected_by_the_election_timeout(nodes: int) -> None:
+    """If no stream breaks, the election timeout detects a dead leader before keepalive does."""
     found = [fail_over(seed, nodes, unnoticed=True) for seed in range(SEEDS)]
     slowest_s = sorted(each.took_s for each in found)
     terms = [each.terms for each in found]
@@ -69,7 +68,7 @@ def test_a_silent_end_costs_an_election_timeout(nodes: int) -> None:
 
 
 def test_a_leader_whose_streams_break_stays() -> None:
-    """It is heard again before anybody campaigns: no election at all."""
+    """A live leader whose streams break makes contact again before any follower campaigns."""
     for seed in range(SEEDS):
         world = World(seed, groups=GROUPS)
         world.run_until(lambda: all(map(world.leader, world.groups)), 5.0, "leaders")  # noqa: B023

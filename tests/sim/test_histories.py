@@ -1,4 +1,4 @@
-"""Random histories under faults. MAILRAFT_SIM_SEEDS of them, from MAILRAFT_SIM_SEED0."""
+"""Random histories with faults: MAILRAFT_SIM_SEEDS of them, starting at MAILRAFT_SIM_SEED0."""
 
 from __future__ import annotations
 
@@ -15,15 +15,17 @@ from tests.sim.shrink import shrink
 
 SEEDS = int(os.environ.get("MAILRAFT_SIM_SEEDS", "100"))
 SEED0 = int(os.environ.get("MAILRAFT_SIM_SEED0", "0"))
-# What a history must have seen to count, on average of a chunk.
+# A chunk of histories is meaningful only if it averages at least this much activity.
 ACKNOWLEDGED_MIN, POWER_CUTS_MIN, ELECTIONS_MIN = 100, 2, 3
 
 
 @pytest.mark.parametrize("first", range(SEED0, SEED0 + SEEDS, CHUNK))
-def test_every_history_is_safe_and_ends_well(first: int) -> None:
-    """Election safety, log matching, state machine safety, durable majorities, linearizability,
-    nothing acknowledged lost, and progress once faults stop; power cuts, partitions, loss,
-    reordering, stopped nodes, wrong clocks and transfers all along.
+def test_every_history_is_safe_and_recovers(first: int) -> None:
+    """All safety properties hold during random faults, and the cluster recovers afterwards.
+
+    The properties are election safety, log matching, state machine safety, durable majorities,
+    linearizability and no loss of acknowledged writes. The faults are power failures, partitions,
+    loss, reordering, paused nodes, skewed clocks and leadership transfers.
     """
     counts, failure = run_chunk(first, end=min(first + CHUNK, SEED0 + SEEDS))
     if failure:
@@ -36,12 +38,15 @@ def test_every_history_is_safe_and_ends_well(first: int) -> None:
 
 @pytest.mark.parametrize("seed", [223])
 def test_histories_that_once_failed(seed: int) -> None:
-    """223: a leader of a moment was asked when it is due, before it knew its learners' logs."""
+    """Seeds that once exposed a bug still pass.
+
+    In seed 223, a new leader was asked for its next deadline before it tracked its learners.
+    """
     run_history(seed)
 
 
 def test_same_seed_same_transcript_in_another_process() -> None:
-    """A history is its seed: a failure can be run again anywhere (row 23)."""
+    """A history depends only on its seed, so a failure can be reproduced in any process."""
     code = (
         "from tests.sim.histories import run_history; h = run_history(7); "
         "print('\\n'.join(h.world.log)); print([(o.index, o.completed) for o in h.operations])"
@@ -62,10 +67,8 @@ def test_same_seed_same_transcript_in_another_process() -> None:
     assert transcripts[0] == transcripts[1]
 
 
-def test_a_failure_is_made_small() -> None:
-    """A failing seed is reported with the fewest faults that break the same property, and a
-    transcript of its end.
-    """
+def test_a_failure_is_minimized() -> None:
+    """A failure is reported with the fewest faults that cause it, and the end of its transcript."""
     with applied(COMMIT_BEFORE_OWN_FLUSH):
         failure = shrink(0)
     assert failure is not None

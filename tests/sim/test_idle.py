@@ -1,4 +1,4 @@
-"""What groups cost that do nothing: a turn looks at those that are due, not at all there are."""
+"""Idle groups cost almost nothing, because a step visits only the groups that have work."""
 
 from __future__ import annotations
 
@@ -18,10 +18,8 @@ GROUPS = 20
 IDLE_S = 10.0
 
 
-def test_an_idle_group_gets_hardly_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Heartbeats keep leaders and followers as they are, for seconds, without a turn of any group:
-    three nodes took over 600 turns in that time.
-    """
+def test_an_idle_group_is_rarely_advanced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Node-level heartbeats keep leaders and followers stable without advancing each group."""
     world = World(1, groups=GROUPS)
     world.run_until(lambda: all(map(world.leader, world.groups)), 5.0, "all groups have leaders")
     world.run(2.0)
@@ -42,17 +40,20 @@ def test_an_idle_group_gets_hardly_a_turn(monkeypatch: pytest.MonkeyPatch) -> No
         for group in world.groups:
             if world.leader(group) != node.number:
                 heard_s = world.now - node.host.leader_heard_s(group)
-                assert heard_s < 2 * world.settings.heartbeat_s, "its age is known all the same"
+                assert heard_s < 2 * world.settings.heartbeat_s, (
+                    "the time of the last leader contact is still known"
+                )
 
 
-def test_nodes_that_lead_nothing_at_each_other_hardly_beat(
+def test_nodes_that_lead_nothing_for_each_other_send_few_heartbeats(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With one leader for all, only its beats are awaited: followers tell each other their clocks
-    and disks once a second. In a large cluster nearly all pairs of nodes are such.
+    """Only a leader sends frequent heartbeats; followers send each other one per second.
+
+    In a large cluster, neither node of most pairs follows the other.
     """
     world = World(1)
-    world.run_until(lambda: bool(world.leader(1)), 5.0, "it has a leader")
+    world.run_until(lambda: bool(world.leader(1)), 5.0, "the group has a leader")
     world.run(2.0)
     leader = world.leader(1)
     beats: Counter[bool] = Counter()
@@ -66,12 +67,12 @@ def test_nodes_that_lead_nothing_at_each_other_hardly_beat(
     world.run(IDLE_S)
     a_period = IDLE_S / world.settings.heartbeat_s
     assert world.leader(1) == leader
-    assert beats[True] >= 2 * 0.8 * a_period, "from the leader to both"
+    assert beats[True] >= 2 * 0.8 * a_period, "the leader sends heartbeats to both followers"
     assert 4 <= beats[False] <= 4 * (1 + IDLE_S / world.settings.idle_heartbeat_s)
 
 
-def test_timers_give_each_group_once_at_its_earliest_time() -> None:
-    """The earliest time that was set counts, until it is taken; then a later one may be set."""
+def test_timers_yield_each_group_once_at_its_earliest_deadline() -> None:
+    """A group's earliest deadline applies until it expires, and then a later one can be set."""
     timers = Timers()
     timers.set(1, 5.0)
     timers.set(2, 3.0)
@@ -87,16 +88,17 @@ def test_timers_give_each_group_once_at_its_earliest_time() -> None:
 
 
 def _led() -> Scene:
-    """Three nodes with the patience of production; the first leads, and all know it."""
+    """Return a scene of three nodes with production delays, in which node 1 is the known leader."""
     scene = Scene(3, settings=Settings(election_timeout_max_s=1e6))
     scene.elect(1)
     scene.settle()
     return scene
 
 
-def test_a_commit_index_goes_with_the_next_entry_and_alone_only_after_a_while() -> None:
-    """An entry costs an append and an acknowledgement for each follower while others follow; the
-    last one of them is told within the time of the settings.
+def test_a_commit_index_is_piggybacked_or_sent_after_a_delay() -> None:
+    """An entry costs one append per follower, because the next entry carries its commit index.
+
+    The commit index of the last entry is sent by itself after `commit_notice_s`.
     """
     scene = _led()
     scene.transcript.clear()
@@ -105,15 +107,15 @@ def test_a_commit_index_goes_with_the_next_entry_and_alone_only_after_a_while() 
         scene.settle()
     assert sum("appends" in line for line in scene.transcript) == 2 * 4, scene.transcript
     last = scene.status(1).commit_index
-    assert scene.status(2).commit_index < last, "it goes with the next one"
+    assert scene.status(2).commit_index < last, "the commit index waits for the next entry"
     scene.pass_s(scene.settings.commit_notice_s)
     scene.step(1)
     scene.settle()
     assert {scene.status(each).commit_index for each in (1, 2, 3)} == {last}
 
 
-def test_who_waits_at_a_follower_is_told_a_commit_index_at_once() -> None:
-    """A follower that is asked for a read index hears what is committed with the answer."""
+def test_a_follower_with_a_waiting_read_gets_the_commit_index_immediately() -> None:
+    """A follower that requests a read index receives the commit index together with the reply."""
     scene = _led()
     scene.propose(1, b"a")
     scene.settle()
@@ -124,14 +126,14 @@ def test_who_waits_at_a_follower_is_told_a_commit_index_at_once() -> None:
     assert scene.status(2).commit_index == last
 
 
-def test_a_read_asks_one_voter_of_two_and_the_other_only_if_that_is_slow() -> None:
-    """Whoever answered first before is asked; if it is silent the read waits a moment, no more."""
+def test_a_read_queries_the_second_voter_only_if_the_first_is_slow() -> None:
+    """A read queries the fastest voter first, and the other one after a short hedge delay."""
     scene = _led()
     scene.propose(1, b"a")
     scene.settle()
     scene.transcript.clear()
     first = scene.read(1)
-    asked = [line for line in scene.transcript if "still yours?" in line]
+    asked = [line for line in scene.transcript if "requests confirmation" in line]
     assert len(asked) == 1, asked
     quick = 2 if "n1 -> n2" in asked[0] else 3
     scene.drop(quick)
@@ -144,6 +146,6 @@ def test_a_read_asks_one_voter_of_two_and_the_other_only_if_that_is_slow() -> No
     assert first in scene.outcomes
     scene.transcript.clear()
     scene.read(1)
-    asked = [line for line in scene.transcript if "still yours?" in line]
+    asked = [line for line in scene.transcript if "requests confirmation" in line]
     assert len(asked) == 1
-    assert f"n1 -> n{5 - quick}" in asked[0], "the one that answered"
+    assert f"n1 -> n{5 - quick}" in asked[0], "the voter that replied is queried first"

@@ -1,4 +1,4 @@
-"""Row 17 of the faults, and row 12: an empty disk never votes for what it may have forgotten."""
+"""A replica that restarts with an empty disk never breaks the promises that it has forgotten."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SEED0 = int(os.environ.get("MAILRAFT_SIM_SEED0", "0"))
 
 
 def nobody_is_left_out(history: History) -> None:
-    """Every replica knows again what it has to know, and votes."""
+    """Assert that every replica has finished rejoining and can vote."""
     history.world.run(2.0)
     for node in history.world.nodes.values():
         assert node.host is not None
@@ -26,8 +26,9 @@ def nobody_is_left_out(history: History) -> None:
 
 @pytest.mark.parametrize("first", range(SEED0, SEED0 + SEEDS, 10))
 def test_a_lost_disk_loses_nothing(first: int) -> None:
-    """One voter comes back with nothing under its old name, amid other faults: nothing that was
-    acknowledged is lost, no term has two leaders, and in the end it votes again.
+    """A voter can restart with an empty disk during other faults without violating safety.
+
+    No acknowledged write is lost, no term has two leaders, and the voter eventually votes again.
     """
     for seed in range(first, first + 10):
         nobody_is_left_out(run_with_lost_disk(seed, damaged=seed % 2 == 0))
@@ -35,8 +36,9 @@ def test_a_lost_disk_loses_nothing(first: int) -> None:
 
 @pytest.mark.parametrize("first", range(SEED0, SEED0 + SEEDS // 2, 5))
 def test_a_lost_disk_while_members_change(first: int) -> None:
-    """The same while others join: the one that forgot votes again, and needs no help for that.
-    Of an even number that has changed it waits for the next change.
+    """A voter with a lost disk rejoins by itself while other nodes are being added.
+
+    If the changed configuration has an even number of voters, it waits for the next change.
     """
     changed = 0
     for seed in range(first, first + 5):
@@ -55,9 +57,10 @@ def test_a_lost_disk_while_members_change(first: int) -> None:
     assert changed
 
 
-def test_a_cluster_whose_data_are_all_damaged_does_not_begin_anew() -> None:
-    """Three nodes that set their damaged data aside are not taken for a new cluster, which would
-    serve empty mailboxes: nobody is elected, as would be if they did not know of it.
+def test_a_cluster_whose_data_is_all_damaged_does_not_restart_empty() -> None:
+    """Three nodes that have all quarantined their data elect no leader.
+
+    If they did not remember the damage, they would form a new cluster and serve empty mailboxes.
     """
     for seed in range(SEED0, SEED0 + 5):
         assert leader_after_all_are_lost(seed, damaged=True) is None
@@ -66,6 +69,6 @@ def test_a_cluster_whose_data_are_all_damaged_does_not_begin_anew() -> None:
 
 
 def test_a_new_cluster_finds_out_that_it_is_new() -> None:
-    """All begin with empty disks, in any order and amid faults, and elect a leader all the same."""
+    """Nodes that all start with empty disks elect a leader, in any order and despite faults."""
     for seed in range(SEED0, SEED0 + 5):
         nobody_is_left_out(run_first_start(seed))

@@ -1,4 +1,4 @@
-"""Faults of pysyncobj, brought back one at a time: the suite must see each."""
+"""The simulator detects each defect of pysyncobj when its correction is removed."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ from tests.sim.mutation import MUTANTS, Mutant, caught_by
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_mutant_is_caught(mutant: Mutant) -> None:
-    """With the correction taken out, a scenario or some history breaks a property."""
+    """A scenario or a random history violates a property when one correction is removed."""
     assert next(caught_by(mutant), None) is not None, f"{mutant.name} survives"

@@ -1,4 +1,4 @@
-"""`complete` of a QUORUM read is a proof: model-checked over elections, crashes and new members."""
+"""The `complete` flag of a QUORUM read is correct across elections, crashes and new members."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from mailraft.node.consensus.quorum_reads import Position, covers
 
 SEEDS = max(20, int(os.environ.get("MAILRAFT_SIM_SEEDS", "100")) // 5)
 SEED0 = int(os.environ.get("MAILRAFT_SIM_SEED0", "0"))
-COMPLETE_MIN = 20  # of a history, on average: else it checks nothing
+COMPLETE_MIN = 20  # Below this average per history, the test would check nothing.
 BROKEN_SEEDS = 60
 
 
 def checked(seed: int, rule: Rule = covers) -> QuorumReads:
-    """The reads of one history, all of them judged."""
+    """Run one history with QUORUM reads, verify them, and return them."""
     begun: list[QuorumReads] = []
     run_history(seed, watch=lambda world: begun.append(QuorumReads(world, rule)))
     begun[0].check()
@@ -27,14 +27,14 @@ def checked(seed: int, rule: Rule = covers) -> QuorumReads:
 
 
 @pytest.mark.parametrize("first", range(SEED0, SEED0 + SEEDS, 10))
-def test_a_complete_read_shows_all_that_was_acknowledged(first: int) -> None:
-    """Whoever leads, crashes, joins or leaves meanwhile."""
+def test_a_complete_read_includes_every_acknowledged_write(first: int) -> None:
+    """A complete read includes all earlier acknowledged writes, whatever faults occur."""
     complete = sum(len(checked(seed).complete) for seed in range(first, first + 10))
     assert complete >= 10 * COMPLETE_MIN
 
 
 def only_applied(positions: Sequence[Position], index: int) -> bool:
-    """Broken: covers what a majority has applied, not what it has in its logs."""
+    """Apply a broken rule that covers only what a majority has applied, not what it has logged."""
     return covers(
         [
             Position(each.replica, each.applied_index, 0, each.configuration_version, each.voters)
@@ -45,13 +45,13 @@ def only_applied(positions: Sequence[Position], index: int) -> bool:
 
 
 def any_number(positions: Sequence[Position], index: int) -> bool:
-    """Broken: no majority is needed."""
+    """Apply a broken rule that does not require a majority."""
     return index >= max(each.last_index for each in positions)
 
 
 @pytest.mark.parametrize("rule", [only_applied, any_number])
 def test_a_weaker_rule_is_caught(rule: Rule) -> None:
-    """Each part of the rule is needed, and these histories see it when it is missing."""
+    """The histories detect a rule that lacks either of its two conditions."""
     for seed in range(BROKEN_SEEDS):
         try:
             checked(seed, rule)

@@ -1,6 +1,7 @@
-"""Directed scenarios and their transcripts.
+"""Runs the directed scenarios and compares their transcripts with those in testdata/.
 
-MAILRAFT_REWRITE=1 writes testdata/ anew. Commit a change of it only when you understand its cause.
+MAILRAFT_REWRITE=1 regenerates the transcripts. Commit a changed one only if you understand why it
+changed.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ TESTDATA = Path(__file__).parent / "testdata"
     ids=lambda scenario: scenario.__name__,
 )
 def test_scenario(scenario: Scenario) -> None:
-    """It keeps its promise (the scenario's docstring), and takes the course that was read."""
+    """Each scenario satisfies the property in its docstring and matches its stored transcript."""
     scene = scenario()
     promise = " ".join((scenario.__doc__ or "").split())
     told = "\n".join([f"# {promise}", "", *scene.transcript, ""])

@@ -1,4 +1,4 @@
-"""Raft messages in words, for transcripts that a person reads."""
+"""Describes Raft messages in words, for readable transcripts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mailraft.node.common.interfaces import node_of
 
 
 def describe(frame: raft_pb2.ExchangeRequest, *, groups: bool = True) -> Iterator[str]:
-    """A line per envelope; heartbeats are left out."""
+    """Yield one line for each envelope in a frame. Heartbeats are omitted."""
     for envelope in frame.envelopes:
         group = f"g{envelope.group} " if groups else ""
         yield (
@@ -23,35 +23,35 @@ def _body(envelope: raft_pb2.Envelope) -> str:
     match kind:
         case "request_vote":
             vote = envelope.request_vote
-            name = "asks for a pre-vote" if vote.pre_vote else "asks for a vote"
+            name = "requests a pre-vote" if vote.pre_vote else "requests a vote"
             handed = ", by transfer" if vote.transfer else ""
             return f"{name}, log ends at {vote.last_log_index}/t{vote.last_log_term}{handed}"
         case "vote_reply":
             vote_reply = envelope.vote_reply
             name = "pre-vote" if vote_reply.pre_vote else "vote"
-            return f"gives its {name}" if vote_reply.granted else f"refuses its {name}"
+            return f"grants the {name}" if vote_reply.granted else f"rejects the {name}"
         case "append_entries":
             append = envelope.append_entries
             what = " ".join(f"{entry.index}/t{entry.term}" for entry in append.entries)
             return (
-                f"appends [{what}] behind {append.prev_log_index}/t{append.prev_log_term}, "
+                f"appends [{what}] after {append.prev_log_index}/t{append.prev_log_term}, "
                 f"commit {append.commit_index}"
             )
         case "append_reply":
             reply = envelope.append_reply
             if reply.success:
-                return f"has up to {reply.match_index}, commit {reply.commit_index}"
-            return f"refuses, wants {reply.retry_index}"
+                return f"acknowledges {reply.match_index}, commit {reply.commit_index}"
+            return f"rejects the append, retry from {reply.retry_index}"
         case "read_index_request":
-            return "asks for a read index"
+            return "requests a read index"
         case "read_index_reply":
-            return f"answers read index {envelope.read_index_reply.index}"
+            return f"returns read index {envelope.read_index_reply.index}"
         case _:
             return {
-                "term_notice": "tells its term",
-                "timeout_now": "hands over: start an election now",
-                "confirm_leader": "asks: is this term still yours?",
+                "term_notice": "reports its term",
+                "timeout_now": "sends TimeoutNow",
+                "confirm_leader": "requests confirmation of its leadership",
                 "confirm_reply": "confirms the term",
-                "recall_request": "asks what it may have forgotten",
-                "recall_reply": "answers what it knows",
+                "recall_request": "sends a recall request",
+                "recall_reply": "sends a recall reply",
             }.get(kind or "", str(kind))

@@ -1,6 +1,6 @@
-"""What must hold at every moment of a history, whoever drives it. Pure bookkeeping.
+"""The safety properties that must hold at every moment of a history or a scenario.
 
-The first words of a PropertyError name the property: `make mutants` prints them.
+The message of a PropertyError starts with the name of the property, which `make mutants` prints.
 """
 
 from __future__ import annotations
@@ -11,24 +11,28 @@ from tests.sim.disk import SimDisk
 
 from mailraft.node.common.interfaces import Configuration, Entry, node_of
 
-Applied = tuple[int, bytes]  # term and payload of an entry
+Applied = tuple[int, bytes]  # The term and the payload of an entry.
 
 
 class PropertyError(AssertionError):
-    """A promise of Raft or of the store does not hold; the first words name it."""
+    """A property of Raft or of the store is violated. The message starts with its name."""
 
 
 class Watch:
-    """Told of every leader, commit and applied entry of all replicas; raises at the first wrong."""
+    """Observes the leaders, commits and applied entries of all replicas, and checks safety."""
 
     def __init__(self) -> None:
-        self.leaders: dict[tuple[int, int], int] = {}  # (group, term) -> node
-        self._applied: dict[tuple[int, int], Applied] = {}  # (group, index) -> what
-        self._committed: dict[tuple[int, int], int] = {}  # (group, node) -> index
-        self._terms: dict[tuple[int, int], int] = {}  # (group, node) -> term that was said
+        self.leaders: dict[tuple[int, int], int] = {}  # Maps (group, term) to the leading node.
+        # Maps (group, index) to the applied entry.
+        self._applied: dict[tuple[int, int], Applied] = {}
+        self._committed: dict[tuple[int, int], int] = {}  # Maps (group, node) to its commit index.
+        # Maps (group, node) to the highest term that it has revealed.
+        self._terms: dict[tuple[int, int], int] = {}
 
     def leads(self, group: int, term: int, node: int) -> bool:
-        """Election safety (Raft section 5.2): one leader a term. True when it is news."""
+        """Record a leader, and check that its term has no other (election safety, Raft section
+        5.2).
+        """
         first = self.leaders.setdefault((group, term), node)
         if first != node:
             raise PropertyError(
@@ -37,7 +41,7 @@ class Watch:
         return first == node
 
     def applies(self, group: int, entry: Entry) -> None:
-        """State machine safety (Raft section 5.4.3): one entry an index, on every replica."""
+        """Check that all replicas apply the same entry at an index (Raft section 5.4.3)."""
         what = (entry.term, entry.payload)
         first = self._applied.setdefault((group, entry.index), what)
         if first != what:
@@ -46,7 +50,7 @@ class Watch:
             )
 
     def learns(self, group: int, node: int, index: int) -> None:
-        """A follower heard up to where all is committed, under whatever configuration that was."""
+        """Record the commit index that a follower has learned, which needs no majority check."""
         self._committed[group, node] = max(index, self._committed.get((group, node), 0))
 
     def commits(
@@ -58,7 +62,7 @@ class Watch:
         configuration: Configuration,
         disks: Mapping[int, SimDisk],
     ) -> None:
-        """A leader counts an entry as committed only when a majority has it on disk (row 5)."""
+        """Check that an entry that a leader commits is durable on a majority of its voters."""
         if self._committed.get((group, node), 0) >= index:
             return
         self._committed[group, node] = index
@@ -74,22 +78,26 @@ class Watch:
             )
 
     def restarts(self, group: int, node: int, term: int) -> None:
-        """Terms never fall: what was said in one rests on it (Raft figure 2, persistent state)."""
+        """Check that a restarted node has not lost a term that it revealed (Raft figure 2)."""
         said = self._terms.get((group, node), 0)
         self._committed.pop((group, node), None)
         if term < said:
-            raise PropertyError(f"durable term: n{node} said {said}, and came back with {term}")
+            raise PropertyError(
+                f"durable term: n{node} revealed term {said}, but restarted with term {term}"
+            )
 
     def forgets(self, group: int, node: int) -> None:
-        """Its disk is lost: it comes back with no term, and has to find out."""
+        """Forget the term of a node that has lost its disk."""
         self._terms.pop((group, node), None)
 
     def says(self, group: int, node: int, term: int) -> None:
-        """A vote, an acknowledgement or a confirmation left the node."""
+        """Record that a node has revealed a term in a vote, an acknowledgement or a
+        confirmation.
+        """
         self._terms[group, node] = max(term, self._terms.get((group, node), 0))
 
     def applied_entries(self, group: int) -> Iterator[tuple[int, bytes]]:
-        """Every entry that some replica applied, by index."""
+        """Yield the index and payload of every entry that any replica applied, in index order."""
         for (of, index), (_, payload) in sorted(self._applied.items()):
             if of == group:
                 yield index, payload
