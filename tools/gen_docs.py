@@ -60,7 +60,7 @@ STATUSES = {
     ExitCode.OK: "done",
     ExitCode.FAILED: "the operation was rejected, or a check failed",
     ExitCode.USAGE: "an argument, setting or file is invalid; correct it before retrying",
-    ExitCode.UNAVAILABLE: "no server responded, there is no leader, or the call timed out; retry later",
+    ExitCode.UNAVAILABLE: "no server or no leader is available, or a timeout; retry later",
     ExitCode.NOT_FOUND: "the named account, mailbox or message does not exist",
     ExitCode.INTERRUPTED: "Ctrl-C",
 }

@@ -39,7 +39,12 @@ EXEMPTION = "private-word: fixed"
 
 _CHECKED_FILES = ("*.py", "*.md", "*.proto", "*.h", "*.cpp", "*.toml", "*.yml", "*.yaml", "*.mk")
 _OTHER_CHECKED_FILES = ("Makefile", ".ci", "deploy", "tests/sim/testdata")
-_EXCLUDED_FILES = ("*_pb2*", "tools/private_words.py", "tests/unit/project/test_private_words.py")
+_EXCLUDED_FILES = (
+    "*_pb2*",
+    "wire/moved_modules.py",
+    "tools/private_words.py",
+    "tests/unit/project/test_private_words.py",
+)
 
 
 def read_released_names() -> set[str]:

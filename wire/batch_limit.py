@@ -33,7 +33,7 @@ def choose_replacements(
             replacement = _REPLY_FULL
             if request_id is not None:
                 detail = error_pb2.CommitUnknown(request_id=request_id)
-                error = errors.CommitUnknownError(limits.NO_ROOM, detail=detail)
+                error = errors.CommitUnknownError(limits.BATCH_FULL_MESSAGE, detail=detail)
                 replacement = batch_pb2.BatchResult(error=error.to_status())
             if (saved := sizes_bytes[index] - replacement.ByteSize()) > 0:
                 excess -= saved

@@ -150,7 +150,7 @@ class Credentials:
 
         return grpc.dynamic_ssl_server_credentials(
             first,
-            newer,  # type: ignore[arg-type]  # None is: no other than before
+            newer,  # type: ignore[arg-type]  # None keeps the current certificates.
             require_client_authentication=True,
         )
 

@@ -30,7 +30,10 @@ UPLOAD_ABOVE_BYTES = 1024 * 1024
 # This limits a gRPC request or response. It fits one message of MESSAGE_MAX_BYTES with its framing.
 RPC_MAX_BYTES = 4 * 1024 * 1024
 # This is the error message for a mutation in a batch whose result does not fit in the response.
-NO_ROOM = "the write was applied, but the batch response is full; retry with the same request_id"
+BATCH_FULL_MESSAGE = (
+    "the write was applied, but the batch response is full; retry with the same request_id"
+)
+NO_ROOM = BATCH_FULL_MESSAGE  # This is the released name. private-word: fixed
 DELIVERIES_PER_CALL_MAX = 256
 RECIPIENTS_PER_DELIVERY_MAX = 1_000
 RECIPIENTS_PER_CALL_MAX = 4_096

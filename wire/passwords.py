@@ -36,7 +36,11 @@ Check = Callable[[bytes], bool]
 def hashed(password: str) -> str:
     """Hash a password with Argon2id. Raise ValueError if it is empty or too long."""
     derive = argon2.Argon2id(
-        salt=os.urandom(16), length=32, iterations=PASSES, lanes=LANES, memory_cost=MEMORY_KIB
+        salt=os.urandom(16),
+        length=32,
+        iterations=PASSES,
+        lanes=LANES,  # private-word: fixed
+        memory_cost=MEMORY_KIB,
     )
     return "{ARGON2ID}" + derive.derive_phc_encoded(_encode(password))
 

@@ -31,8 +31,8 @@ def enable(provider: TracerProvider | None = None) -> None:
 
     Raises ImportError if OpenTelemetry is not installed.
     """
-    global _tracer  # noqa: PLW0603  # one a process, as OpenTelemetry's own
-    from mailraft.wire.open_telemetry import Tracer  # noqa: PLC0415  # an extra
+    global _tracer  # noqa: PLW0603  # The tracer is process-wide.
+    from mailraft.wire.open_telemetry import Tracer  # noqa: PLC0415  # It is optional.
 
     _tracer = Tracer(provider)
 

@@ -37,7 +37,7 @@ def parse(data: str) -> Verifier:
 
 def _argon2(match: re.Match[str]) -> Verifier:
     memory_kib, passes, lanes = map(int, match.group(2, 3, 4))
-    check_cost("lanes", lanes, 0, LANES_MAX)
+    check_cost("parallelism", lanes, 0, LANES_MAX)
     check_cost("memory", memory_kib, 0, MEMORY_KIB_MAX)
     check_cost("passes", passes, 0, PASSES_MAX)
     salt, tag = match.group(5, 6)
@@ -107,7 +107,7 @@ def _scrypt(match: re.Match[str]) -> Verifier:
         for field in match.group(1, 2, 3)
     )
     check_cost("memory", 2**log_blocks * block_size // 8, 1, MEMORY_KIB_MAX)
-    check_cost("lanes", lanes, 1, 4)
+    check_cost("parallelism", lanes, 1, 4)
     return _system_crypt(match)._replace(weak=False)
 
 

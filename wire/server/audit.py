@@ -55,7 +55,7 @@ class AuditLog:
         try:
             self._append(json.dumps(line) + "\n")
         except OSError as error:
-            log.error("cannot write to the audit log: %s", error.strerror)  # noqa: TRY400 - no bug
+            log.error("cannot write to the audit log: %s", error.strerror)  # noqa: TRY400 - not a bug
 
     def _append(self, line: str) -> None:
         assert self._path is not None

@@ -145,7 +145,7 @@ class _Method:
             except _EXPECTED as error:
                 call.code = code_of(error, context)
                 raise
-            except Exception as error:  # noqa: BLE001 - nothing may escape: gRPC would log its text
+            except Exception as error:  # noqa: BLE001 - gRPC would log the exception's text
                 await self._failed(call, error, context)
             finally:
                 call.took_s = time.monotonic() - began_s
@@ -164,7 +164,7 @@ class _Method:
             except _EXPECTED as error:
                 call.code = code_of(error, context)
                 raise
-            except Exception as error:  # noqa: BLE001 - as above
+            except Exception as error:  # noqa: BLE001 - gRPC would log the exception's text
                 await self._failed(call, error, context)
             finally:
                 call.took_s = time.monotonic() - began_s

@@ -23,7 +23,7 @@ class Ready:
     def __init__(self, pieces: Iterable[bytes]) -> None:
         self._data = b"".join(pieces)
 
-    def SerializeToString(self) -> bytes:  # noqa: N802 - as protobuf calls it
+    def SerializeToString(self) -> bytes:  # noqa: N802 - protobuf defines this name
         return self._data
 
 
