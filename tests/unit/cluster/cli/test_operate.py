@@ -140,8 +140,8 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     """Return the fake cluster that every command connects to."""
     made = FakeCluster()
     monkeypatch.setattr("mailraft.cluster.cli.reach.check", lambda *_: None)  # No server listens.
-    for module in ("operator", "status"):
-        monkeypatch.setattr(f"mailraft.cluster.ops.{module}.Operator", made)
+    monkeypatch.setattr("mailraft.cluster.ops.operator.Operator", made)
+    monkeypatch.setattr("mailraft.cluster.ops.status.Operator", made)
     return made
 
 

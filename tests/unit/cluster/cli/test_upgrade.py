@@ -66,8 +66,8 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     """Return the fake cluster that every command connects to. Node n3 is not upgraded yet."""
     made = FakeCluster(4, 4, 3)
     monkeypatch.setattr("mailraft.cluster.cli.reach.check", lambda *_: None)  # No server listens.
-    for module in ("operator", "status"):
-        monkeypatch.setattr(f"mailraft.cluster.ops.{module}.Operator", made)
+    monkeypatch.setattr("mailraft.cluster.ops.operator.Operator", made)
+    monkeypatch.setattr("mailraft.cluster.ops.status.Operator", made)
     return made
 
 
