@@ -1,4 +1,4 @@
-"""What a caller of the client mistypes is an error that names it."""
+"""A mistyped argument of a client method raises an error that names the argument."""
 
 from __future__ import annotations
 
@@ -25,8 +25,10 @@ async def _outcome(called: Any) -> Any:
 
 
 @pytest.mark.parametrize(("kind", "name"), WITH_OPTIONS)
-async def test_an_unknown_option_is_refused(kind: type, name: str) -> None:
-    """By every method that takes options, before anything is sent, with the nearest right one."""
+async def test_an_unknown_option_is_rejected(kind: type, name: str) -> None:
+    """Every method with options rejects an unknown keyword before sending, and suggests the
+    closest.
+    """
     method = getattr(kind("127.0.0.1:1", insecure=True), name)
     with pytest.raises(
         TypeError, match=rf"{name}\(\) got .*'deadlines': did you mean 'deadline_s'"
@@ -46,45 +48,53 @@ async def test_an_unknown_option_is_refused(kind: type, name: str) -> None:
         ("move_messages", "sorce", "source"),
     ],
 )
-async def test_the_nearest_is_named(kind: type, name: str, wrong: str, right: str) -> None:
-    """Among the method's own arguments and its options."""
+async def test_the_closest_keyword_is_suggested(
+    kind: type, name: str, wrong: str, right: str
+) -> None:
+    """The suggestion for a mistyped keyword considers both the method's parameters and its
+    options.
+    """
     method = getattr(kind("127.0.0.1:1", insecure=True), name)
     with pytest.raises(TypeError, match=f"'{wrong}': did you mean '{right}'"):
         await _outcome(method(**{wrong: 1}))
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_levels_of_a_client(kind: type) -> None:
-    """They are words of the same kind."""
+def test_the_default_levels_of_a_client_are_validated(kind: type) -> None:
+    """Unknown keys in the `reads` and `writes` arguments of a client are rejected with a
+    suggestion.
+    """
     with pytest.raises(TypeError, match=r"reads got .*'consistancy': did you mean 'consistency'"):
         kind("127.0.0.1:1", insecure=True, reads={"consistancy": 1})
     with pytest.raises(TypeError, match=r"writes got .*'akc': did you mean 'ack'"):
         kind("127.0.0.1:1", insecure=True, writes={"akc": 1})
 
 
-def test_coroutine_functions_stay_so() -> None:
-    """Mocks of the client are made by that."""
+def test_validated_methods_remain_coroutine_functions() -> None:
+    """Keyword validation keeps async methods coroutine functions, which mock libraries rely on."""
     assert inspect.iscoroutinefunction(AsyncClient.deliver)
     assert not inspect.iscoroutinefunction(Client.deliver)
 
 
-def test_one_string_is_no_list() -> None:
-    """Its letters would be stored as keywords, or asked for as ids."""
+def test_a_string_is_rejected_where_a_list_is_expected() -> None:
+    """A string in place of a list raises TypeError instead of being split into characters."""
     mail = Client("127.0.0.1:1", insecure=True)
-    with pytest.raises(TypeError, match="`to` is a list"):
+    with pytest.raises(TypeError, match="`to` must be a list"):
         mail.deliver(b"x", to="alice")
-    with pytest.raises(TypeError, match="`keywords` is a list"):
+    with pytest.raises(TypeError, match="`keywords` must be a list"):
         mail.deliver(b"x", to=["alice"], keywords="seen")
-    with pytest.raises(TypeError, match="`keywords` is a list"):
+    with pytest.raises(TypeError, match="`keywords` must be a list"):
         mail.deliver(b"x", to=[Recipient("alice", keywords="seen")])
-    with pytest.raises(TypeError, match="`add` is a list"):
+    with pytest.raises(TypeError, match="`add` must be a list"):
         mail.modify_keywords("alice", ["M1"], add="seen")
-    with pytest.raises(TypeError, match="`thread_ids` is a list"):
+    with pytest.raises(TypeError, match="`thread_ids` must be a list"):
         mail.get_threads("alice", "T1")
 
 
-def test_a_mailbox_by_its_role_wherever_one_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also where a request has room for an id alone; that of the INBOX is known."""
+def test_a_role_is_accepted_wherever_a_mailbox_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a request field needs a mailbox id, a role is looked up, except INBOX, whose id is
+    fixed.
+    """
     asked: list[Any] = []
 
     def unary(request: Any, _deadline_s: float) -> Any:
@@ -111,14 +121,14 @@ def test_a_mailbox_by_its_role_wherever_one_is_named(monkeypatch: pytest.MonkeyP
     ],
 )
 def test_errors_name_the_parameter(field: str, parameter: str) -> None:
-    """The message has the caller's word, `fields` that of the API."""
+    """A BadFieldError message names the method's parameter, while `fields` names the API field."""
     error = of_call(errors.BadFieldError(f"{field}: is wrong", fields={field: "is wrong"}), b"")
     assert str(error) == error.message == f"{parameter}: is wrong"
     assert error.fields == {field: "is wrong"}
 
 
-def test_the_limit_of_a_message_is_told() -> None:
-    """With the size that it has."""
+def test_the_error_for_an_oversized_message_states_the_limit() -> None:
+    """MessageTooLargeError states both the size of the message and the limit."""
     mail = Client("127.0.0.1:1", insecure=True)
     with pytest.raises(errors.MessageTooLargeError, match=r"has 52428801 bytes.* is 52428800"):
         mail.upload("alice", bytes(50 * 1024 * 1024 + 1))

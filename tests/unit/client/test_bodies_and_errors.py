@@ -1,4 +1,4 @@
-"""AsyncClient against a store in a dict, behind a real gRPC server."""
+"""Tests of AsyncClient against a fake in-memory store behind a real gRPC server."""
 
 import asyncio
 from collections import Counter
@@ -26,21 +26,21 @@ from mailraft.wire import limits, slots
 
 @pytest.fixture
 async def store() -> AsyncIterator[FakeStore]:
-    """A store that is served."""
+    """Yield a running fake store."""
     async with serving(FakeStore()) as running:
         yield running
 
 
 @pytest.fixture(params=[True, False], ids=["direct", "through the router"])
 async def mail(request: pytest.FixtureRequest, store: FakeStore) -> AsyncIterator[AsyncClient]:
-    """A client of the store, in which alice has an account."""
+    """Yield a client of the fake store, in which the account alice exists."""
     async with AsyncClient(store.address, insecure=True, direct=request.param) as client:
         await client.create_account("alice")
         yield client
 
 
 async def test_the_ten_line_example(store: FakeStore) -> None:
-    """What README shows works as it is shown."""
+    """The example in the README creates an account, delivers a message, and reads it back."""
     async with AsyncClient(store.address, insecure=True) as mail:
         await mail.create_account("alice")
         receipt = await mail.deliver(MAIL, to=["alice"])
@@ -51,7 +51,9 @@ async def test_the_ten_line_example(store: FakeStore) -> None:
 
 
 async def test_an_account_is_created_read_and_changed(mail: AsyncClient) -> None:
-    """Quota and attributes are what was asked; an update leaves alone what it does not name."""
+    """An account has the requested quota and attributes, and an update changes only named
+    fields.
+    """
     made = await mail.create_account("bob", max_bytes=1000, attributes={"plan": "free"})
     assert (made.account_id, made.quota.max_bytes, made.attributes["plan"]) == ("bob", 1000, "free")
     await mail.update_account("bob", max_messages=7, undelete_window_ms=5)
@@ -61,7 +63,9 @@ async def test_an_account_is_created_read_and_changed(mail: AsyncClient) -> None
 
 
 async def test_errors_are_exceptions_by_reason(mail: AsyncClient) -> None:
-    """Each reason of the store is its own class, below the class of its code."""
+    """Each error reason raises its own exception class, which derives from that of its status
+    code.
+    """
     with pytest.raises(errors.AccountExistsError):
         await mail.create_account("alice")
     with pytest.raises(errors.AccountNotFoundError, match="no account 'nobody'"):
@@ -73,7 +77,7 @@ async def test_errors_are_exceptions_by_reason(mail: AsyncClient) -> None:
 
 
 async def test_accounts_are_listed_over_pages(mail: AsyncClient) -> None:
-    """list_accounts goes through all pages by itself."""
+    """list_accounts fetches all pages automatically."""
     for name in ("bob", "carol"):
         await mail.create_account(name)
     found = [account.account_id async for account in mail.list_accounts(page_size=2)]
@@ -81,7 +85,7 @@ async def test_accounts_are_listed_over_pages(mail: AsyncClient) -> None:
 
 
 async def test_mailboxes_are_named_by_id_or_role(mail: AsyncClient) -> None:
-    """INBOX in any case is the role; everything else is an id, never a name."""
+    """A mailbox argument is the INBOX role (case-insensitive) or an id, but never a name."""
     made = await mail.create_mailbox("alice", "Work", subscribed=True)
     assert [each.name for each in await mail.list_mailboxes("alice")] == ["INBOX", "Work"]
     assert (await mail.get_mailbox("alice", made.id)).subscribed
@@ -95,7 +99,7 @@ async def test_mailboxes_are_named_by_id_or_role(mail: AsyncClient) -> None:
 
 
 async def test_each_recipient_has_its_own_outcome(mail: AsyncClient) -> None:
-    """With several recipients a failure of one is told, not raised; with one it is raised."""
+    """With several recipients, a failure is reported in the receipt. With one, it is raised."""
     receipt = await mail.deliver(MAIL, to=["alice", "nobody"], keywords=["$todo"])
     assert receipt.recipients[0].message_id
     assert isinstance(receipt.failed["nobody"], errors.AccountNotFoundError)
@@ -107,8 +111,8 @@ async def test_each_recipient_has_its_own_outcome(mail: AsyncClient) -> None:
         await mail.deliver(MAIL, to="alice")
 
 
-async def test_calls_of_one_time_travel_together(mail: AsyncClient, store: FakeStore) -> None:
-    """Concurrent deliveries and reads take far fewer gRPC calls than there are of them."""
+async def test_concurrent_calls_are_batched(mail: AsyncClient, store: FakeStore) -> None:
+    """300 concurrent deliveries, or reads, take fewer than 30 gRPC calls."""
     store.calls.clear()
     await asyncio.gather(*(mail.deliver(MAIL, to=["alice"]) for _ in range(300)))
     await asyncio.gather(*(mail.get_account("alice") for _ in range(300)))
@@ -121,7 +125,9 @@ async def test_calls_of_one_time_travel_together(mail: AsyncClient, store: FakeS
 async def test_an_unknown_commit_is_retried_under_its_request_id(
     mail: AsyncClient, store: FakeStore
 ) -> None:
-    """A write whose fate is unknown is sent again, and takes effect once."""
+    """A write with an unknown outcome is sent again with the same request id and takes effect
+    once.
+    """
     store.failures["deliver"] = [errors.CommitUnknownError(), errors.NoLeaderError()]
     receipt = await mail.deliver(MAIL, to=["alice"])
     assert {each.request_id for each in store.asked("deliver")} == {receipt.request_id}
@@ -136,7 +142,7 @@ async def test_an_unknown_commit_is_retried_under_its_request_id(
 async def test_a_level_that_is_not_met_is_raised_with_the_result(
     mail: AsyncClient, store: FakeStore
 ) -> None:
-    """The write is done; LevelNotMetError tells what it would have returned."""
+    """LevelNotMetError carries the result of the write, which has been applied."""
     store.level_met = common_pb2.LEVEL_MET_NO
     with pytest.raises(LevelNotMetError) as raised:
         await mail.deliver(MAIL, to=["alice"], ack=Ack.ALL)
@@ -153,7 +159,9 @@ async def test_a_level_that_is_not_met_is_raised_with_the_result(
 
 
 async def test_reads_show_what_the_session_wrote(mail: AsyncClient, store: FakeStore) -> None:
-    """A read asks for at least the state of the last write or read, unless it says otherwise."""
+    """A read requests at least the session's last state, unless the caller chooses another
+    level.
+    """
     receipt = await mail.deliver(MAIL, to=["alice"])
     await mail.get_account("alice")
     asked = store.asked("GetAccount")[-1].read_options
@@ -169,10 +177,12 @@ async def test_reads_show_what_the_session_wrote(mail: AsyncClient, store: FakeS
     assert store.asked("GetAccount")[-1].read_options.min_state == receipt.recipients[0].state
 
 
-async def test_a_session_of_a_lost_incarnation_says_so_once(
+async def test_a_lost_session_state_fails_only_one_read(
     mail: AsyncClient, store: FakeStore
 ) -> None:
-    """Where what it wrote is gone, a read fails once and then promises nothing about it."""
+    """If the session's state no longer exists, one read fails and later reads no longer require
+    it.
+    """
     store.refusals["GetAccount"] = [errors.StateTooOldError()]
     with pytest.raises(errors.StateTooOldError):
         await mail.get_account("alice")
@@ -180,8 +190,8 @@ async def test_a_session_of_a_lost_incarnation_says_so_once(
     assert store.asked("GetAccount")[-1].read_options.min_state == ""
 
 
-async def test_messages_are_appended_listed_and_got(mail: AsyncClient) -> None:
-    """Appended messages come back in every order, over pages, and by id."""
+async def test_messages_are_appended_listed_and_fetched(mail: AsyncClient) -> None:
+    """Appended messages can be listed in either order, across pages, and fetched by id."""
     when = datetime(2024, 5, 1, tzinfo=UTC)
     made = await mail.append("alice", [MAIL, NewMessage(b"x", ["$draft"], when)], "INBOX")
     made = [*made, *await mail.append("alice", [b"y"])]
@@ -195,8 +205,8 @@ async def test_messages_are_appended_listed_and_got(mail: AsyncClient) -> None:
     assert (await mail.get_message("alice", ids[1])).keywords == ["$draft"]
 
 
-async def test_bodies_travel_compressed_where_it_helps(store: FakeStore) -> None:
-    """compress=True sends a zstd frame, but not where that would be longer."""
+async def test_bodies_are_compressed_if_that_helps(store: FakeStore) -> None:
+    """With compress=True, a body is sent as a zstd frame unless the frame would be larger."""
     async with AsyncClient(store.address, insecure=True) as mail:
         await mail.create_account("alice")
         await mail.deliver(MAIL, to=["alice"])
@@ -207,8 +217,8 @@ async def test_bodies_travel_compressed_where_it_helps(store: FakeStore) -> None
     assert sent == ["zstd", "raw", "raw"]
 
 
-async def test_bodies_come_back_whole_or_in_part(mail: AsyncClient) -> None:
-    """A body of any size and every range of it are the delivered bytes."""
+async def test_bodies_are_returned_complete_or_by_range(mail: AsyncClient) -> None:
+    """Fetching a body of any size, or any range of it, returns the delivered bytes."""
     for raw in (MAIL, NOISE):
         message_id = (await mail.deliver(raw, to=["alice"])).recipients[0].message_id
         assert await mail.fetch_body("alice", message_id) == raw
@@ -219,9 +229,9 @@ async def test_bodies_come_back_whole_or_in_part(mail: AsyncClient) -> None:
         assert b"".join([part async for part in mail.download("alice", message_id)]) == raw
 
 
-async def test_an_interrupted_download_goes_on(mail: AsyncClient, store: FakeStore) -> None:
-    """What came before its server went away is not asked for again, and the next one has to know as
-    much of the account.
+async def test_an_interrupted_download_resumes(mail: AsyncClient, store: FakeStore) -> None:
+    """A download resumes at the offset reached, and requires the account state that it first
+    saw.
     """
     message_id = (await mail.deliver(NOISE, to=["alice"])).recipients[0].message_id
     state = mail.session.state_of("alice")
@@ -233,8 +243,8 @@ async def test_an_interrupted_download_goes_on(mail: AsyncClient, store: FakeSto
     assert [each.read_options.min_state for each in asked] == ["", state, state]
 
 
-async def test_damaged_bytes_are_never_returned(mail: AsyncClient, store: FakeStore) -> None:
-    """A body that is not what was stored raises IntegrityError, however it came."""
+async def test_corrupted_bytes_are_never_returned(mail: AsyncClient, store: FakeStore) -> None:
+    """A corrupted body raises IntegrityError, whether it came in one response or as a stream."""
     ids = [
         (await mail.deliver(raw, to=["alice"])).recipients[0].message_id for raw in (MAIL, NOISE)
     ]
@@ -245,7 +255,7 @@ async def test_damaged_bytes_are_never_returned(mail: AsyncClient, store: FakeSt
 
 
 async def test_a_call_ends_with_its_deadline(mail: AsyncClient, store: FakeStore) -> None:
-    """deadline_s binds a call with all its retries."""
+    """deadline_s limits a call including all its retries, even if the server does not respond."""
     store.delay_s = 30
     began = asyncio.get_running_loop().time()
     with pytest.raises(errors.MailraftError):
@@ -256,7 +266,7 @@ async def test_a_call_ends_with_its_deadline(mail: AsyncClient, store: FakeStore
 
 
 async def test_a_cancelled_call_leaves_nothing_running(mail: AsyncClient, store: FakeStore) -> None:
-    """Neither a task here nor a call there goes on, and the client still works."""
+    """A cancelled call leaves no client task or server call running, and the client still works."""
     store.delay_s = 30
     before = len(asyncio.all_tasks())
     call = asyncio.create_task(mail.create_mailbox("alice", "Work"))
@@ -266,13 +276,13 @@ async def test_a_cancelled_call_leaves_nothing_running(mail: AsyncClient, store:
         await call
     store.delay_s = 0
     await asyncio.sleep(0.1)
-    assert store.running <= 1  # the watch of the map
+    assert store.running <= 1  # One call may be the watch of the cluster map.
     assert len(asyncio.all_tasks()) <= before
     await mail.get_account("alice")
 
 
-async def test_another_seed_is_asked_when_one_is_down(store: FakeStore) -> None:
-    """One living address among the targets is enough."""
+async def test_another_target_is_tried_when_one_is_down(store: FakeStore) -> None:
+    """The client connects as long as one of its target addresses is reachable."""
     for direct in (True, False):
         async with AsyncClient(
             ["127.0.0.1:1", store.address], insecure=True, direct=direct
@@ -280,8 +290,8 @@ async def test_another_seed_is_asked_when_one_is_down(store: FakeStore) -> None:
             assert (await client.capabilities()).cluster_id == "test"
 
 
-async def test_the_cluster_tells_where_an_account_is(mail: AsyncClient) -> None:
-    """What locate and cluster_map say is the same."""
+async def test_locate_finds_the_shard_of_an_account(mail: AsyncClient) -> None:
+    """locate returns the account's slot and the same shard that cluster_map lists."""
     found = await mail.locate("alice")
     assert found.slot == slots.slot_of("alice")
     assert found.shard.id == (await mail.cluster_map()).shards[0].id
@@ -289,7 +299,9 @@ async def test_the_cluster_tells_where_an_account_is(mail: AsyncClient) -> None:
 
 @pytest.mark.parametrize("direct", [True, False])
 async def test_first_calls_share_a_connection(store: FakeStore, direct: bool) -> None:
-    """In whatever turn of the loop the second one comes while the first still connects."""
+    """A second call shares the connection, in whichever loop iteration of the first call it
+    starts.
+    """
     for turns in range(8):
         async with AsyncClient(store.address, insecure=True, direct=direct) as client:
             first = asyncio.create_task(client.capabilities())
@@ -298,8 +310,8 @@ async def test_first_calls_share_a_connection(store: FakeStore, direct: bool) ->
             assert await client.capabilities() == await first
 
 
-async def test_close_twice_is_close_once(store: FakeStore) -> None:
-    """It is idempotent, also before the first call; a closed client refuses."""
+async def test_close_is_idempotent(store: FakeStore) -> None:
+    """close can be called twice, even before the first call, and a closed client rejects calls."""
     client = AsyncClient(store.address, insecure=True)
     await client.close()
     await client.close()
@@ -307,8 +319,8 @@ async def test_close_twice_is_close_once(store: FakeStore) -> None:
         await client.get_account("alice")
 
 
-async def test_close_ends_what_runs(store: FakeStore) -> None:
-    """Calls under way are ended, not waited for."""
+async def test_close_cancels_running_calls(store: FakeStore) -> None:
+    """close ends running calls with an error instead of waiting for them."""
     for direct in (True, False):
         client = AsyncClient(store.address, insecure=True, direct=direct)
         await client.capabilities()
@@ -326,8 +338,8 @@ async def test_close_ends_what_runs(store: FakeStore) -> None:
         store.delay_s = 0
 
 
-def test_what_can_never_work_is_refused_at_once() -> None:
-    """Neither TLS nor plain text by mistake."""
+def test_invalid_constructor_arguments_are_rejected() -> None:
+    """The constructor requires a target and an explicit choice between TLS and plain text."""
     with pytest.raises(ValueError, match="insecure"):
         AsyncClient("127.0.0.1:7400")
     with pytest.raises(ValueError, match="target"):

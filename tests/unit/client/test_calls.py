@@ -1,6 +1,6 @@
-"""A store in a dict behind a real gRPC server: what the tests of the client talk to.
+"""A fake in-memory store behind a real gRPC server, which the client tests connect to.
 
-No test is in here. It keeps no promise of mailraft but the ones that the client builds on.
+It implements only those guarantees of mailraft that the client relies on.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from mailraft.wire import credentials, errors, slots, tokens
 
 SERVICES = (account_pb2, batch_pb2, blob_pb2, cluster_pb2, mailbox_pb2, message_service_pb2)
 MAIL = b"From: bob@example.org\r\nSubject: hello\r\n\r\n" + b"All is well.\r\n" * 50
-NOISE = hashlib.shake_128(b"mail").digest(2_500_000)  # does not compress
+NOISE = hashlib.shake_128(b"mail").digest(2_500_000)  # These bytes are incompressible.
 INBOX_ID = tokens.mailbox_id(1)
 CHUNK = 256 * 1024
 
@@ -51,15 +51,15 @@ class FakeAccount:
 
 
 class FakeStore:
-    """What a cluster of one node and one shard answers. Nothing of it is on disk."""
+    """An in-memory fake of a cluster with one node and one shard."""
 
     def __init__(self) -> None:
         self.accounts: dict[str, FakeAccount] = {}
         self.remembered: dict[tuple[str, bytes], Any] = {}
-        self.calls: list[tuple[str, Any]] = []  # gRPC calls
-        self.requests: list[tuple[str, Any]] = []  # those, with what batches hold instead of them
-        self.failures: dict[str, list[errors.MailraftError]] = {}  # answered after the work is done
-        self.refusals: dict[str, list[errors.MailraftError]] = {}  # answered instead of it
+        self.calls: list[tuple[str, Any]] = []  # This lists the gRPC calls.
+        self.requests: list[tuple[str, Any]] = []  # Here, batches are listed by their items.
+        self.failures: dict[str, list[errors.MailraftError]] = {}  # Raised after execution.
+        self.refusals: dict[str, list[errors.MailraftError]] = {}  # Raised before execution.
         self.level_met: common_pb2.LevelMet.ValueType = common_pb2.LEVEL_MET_YES
         self.delay_s = 0.0
         self.break_after_chunks: list[int] = []
@@ -73,7 +73,7 @@ class FakeStore:
     def asked(self, method: str) -> list[Any]:
         return [request for name, request in self.requests if name == method]
 
-    # --- what serves the calls
+    # ---- request handling ------------------------------------------------------------------------
 
     async def unary(self, method: str, request: Any, context: Any) -> Any:
         self.calls.append((method, request))
@@ -380,7 +380,10 @@ class FakeStore:
             yield blob_pb2.DownloadBlobResponse(chunk=chunk)
 
     async def UploadBlob(self, requests: AsyncIterator[Any], context: Any) -> Any:
-        """Breaks as `break_after_chunks` says, keeping what came until then."""
+        """Receive an upload.
+
+        Abort as `break_after_chunks` specifies, keeping the chunks received.
+        """
         header = (await anext(requests)).header
         self.requests.append(("UploadBlob", header))
         found = self.account(header.account_id)
@@ -443,7 +446,7 @@ class FakeStore:
 
 
 def handlers_of(store: FakeStore) -> Iterator[Any]:
-    """Handlers for all methods of the services that the store answers."""
+    """Yield gRPC handlers for all methods of the services that the fake store implements."""
     for module in SERVICES:
         for service in module.DESCRIPTOR.services_by_name.values():
             handlers = {m.name: handler_of(store, m) for m in service.methods}
@@ -451,7 +454,7 @@ def handlers_of(store: FakeStore) -> Iterator[Any]:
 
 
 def handler_of(store: FakeStore, method: Any) -> grpc.RpcMethodHandler[Any, Any]:
-    """The handler of one method."""
+    """Return the gRPC handler that passes the calls of one method to the fake store."""
 
     async def unary(request: Any, context: Any) -> Any:
         return await store.unary(method.name, request, context)
@@ -481,7 +484,7 @@ def handler_of(store: FakeStore, method: Any) -> grpc.RpcMethodHandler[Any, Any]
 
 
 def serialize(message: Any) -> bytes:
-    """Typed as gRPC wants it."""
+    """Serialize a protobuf message, with the function type that gRPC expects."""
     return bytes(message.SerializeToString())
 
 
@@ -492,7 +495,7 @@ INSECURE = credentials.Insecure()
 async def serving(
     store: FakeStore, identity: credentials.AnyCredentials = INSECURE
 ) -> AsyncIterator[FakeStore]:
-    """Serves a store on a free port of loopback, which it then knows as its address."""
+    """Serve a fake store on a free loopback port, and set the store's `address` to that port."""
     server = grpc.aio.server(options=credentials.SERVER_OPTIONS)
     server.add_generic_rpc_handlers(tuple(handlers_of(store)))
     port = credentials.add_port(server, "127.0.0.1:0", identity)

@@ -1,4 +1,4 @@
-"""Client in the programs that it is made for: under gevent, in servers that fork, with Ctrl-C."""
+"""The blocking client works under gevent, in forking servers, and with Ctrl-C."""
 
 from __future__ import annotations
 
@@ -73,14 +73,14 @@ with Client(sys.argv[1:], insecure=True) as mail:
 
 
 async def start(program: str, *addresses: str) -> Process:
-    """Run a program of somebody who uses the client."""
+    """Start a Python program that uses the client, with the server addresses as its arguments."""
     return await asyncio.create_subprocess_exec(
         sys.executable, "-c", program, *addresses, stdin=PIPE, stdout=PIPE, stderr=PIPE
     )
 
 
 async def line(process: Process) -> str:
-    """What it says next; its errors if it ended instead."""
+    """Return the next output line of a process, or fail with its stderr if it has ended."""
     assert process.stdout is not None
     assert process.stderr is not None
     async with asyncio.timeout(ENDS_S):
@@ -90,14 +90,14 @@ async def line(process: Process) -> str:
 
 
 async def go_on(process: Process) -> None:
-    """Let it go on after it has said that it is ready."""
+    """Let a process continue after it has reported that it is ready."""
     assert process.stdin is not None
     process.stdin.write(b"\n")
     await process.stdin.drain()
 
 
-async def test_greenlets_wait_beside_each_other() -> None:
-    """Also for a leader that is silent for a while, and for a replica that hangs."""
+async def test_greenlets_wait_concurrently() -> None:
+    """Under gevent, calls wait concurrently, even for a slow leader or a hanging replica."""
     async with fake_cluster(shards=1) as cluster:
         process = await start(GEVENT, *addresses(cluster))
         assert await line(process) == "ready"
@@ -108,11 +108,11 @@ async def test_greenlets_wait_beside_each_other() -> None:
         took_s = float((await line(process)).removeprefix("took "))
         assert await process.wait() == 0
         assert took_s < 5  # of 6 s for the leader's calls alone, one after the other
-        assert cluster.total("GetClusterMap") > 1, "nobody asked who leads"
+        assert cluster.total("GetClusterMap") > 1, "the slow leader was not probed"
 
 
-async def test_a_client_that_was_made_before_a_fork() -> None:
-    """Each worker connects by itself."""
+async def test_a_client_created_before_a_fork_works_in_each_worker() -> None:
+    """A client that is created before a fork connects separately in each worker process."""
     async with serving(FakeStore()) as store:
         process = await start(FORK, store.address)
         assert await line(process) == "[0, 0, 0]"
@@ -129,7 +129,7 @@ async def test_a_client_that_was_made_before_a_fork() -> None:
     ],
 )
 async def test_ctrl_c_ends_a_call(call: str) -> None:
-    """At once, however long its deadline is; and the process can end."""
+    """SIGINT interrupts a call long before its deadline, and the process can then exit."""
     async with fake_cluster(shards=1) as cluster:
         process = await start(CTRL_C.format(call=call), *addresses(cluster))
         assert await line(process) == "ready"

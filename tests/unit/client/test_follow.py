@@ -1,4 +1,4 @@
-"""The client's calls that change and follow mail, against the handlers of a real node."""
+"""Tests of the client's mutations, change lists and watches against the handlers of a real node."""
 
 import asyncio
 import time
@@ -21,7 +21,7 @@ from mailraft.wire import tokens
 
 @asynccontextmanager
 async def connected() -> AsyncIterator[tuple[FakeNode, AsyncClient, str]]:
-    """A node in the present, a client of it, and where it is."""
+    """Yield a node whose clock shows the current time, a client of that node, and its address."""
     async with running() as (node, _):
         node.time_ms = time.time_ns() // 1_000_000
         target = f"127.0.0.1:{node.port}"
@@ -30,12 +30,12 @@ async def connected() -> AsyncIterator[tuple[FakeNode, AsyncClient, str]]:
 
 
 def uid_set(mailbox_id: str, uid_validity: int, *ranges: int) -> common_pb2.UidSet:
-    """UIDs of a mailbox."""
+    """Return a UID set with the given ranges in one mailbox."""
     return common_pb2.UidSet(mailbox_id=mailbox_id, uid_validity=uid_validity, ranges=ranges)
 
 
-async def test_messages_are_changed_moved_and_brought_back() -> None:
-    """Keywords, memberships, moves, copies, expunge, undelete, by ids and by UIDs."""
+async def test_messages_are_changed_moved_and_restored() -> None:
+    """Keywords, memberships, moves, copies, expunge and undelete work by id and by UID."""
     async with connected() as (_, mail, _):
         await mail.create_account(ALICE)
         inbox = await mail.get_mailbox(ALICE, "INBOX")
@@ -76,10 +76,8 @@ async def test_messages_are_changed_moved_and_brought_back() -> None:
             await mail.get_account(ALICE)
 
 
-async def test_many_uids_are_done_in_steps() -> None:
-    """What one command does not reach is sent again, under an id that follows from the first: the
-    replies are one, and the whole can be repeated.
-    """
+async def test_many_uids_are_processed_in_steps() -> None:
+    """A mutation of many UIDs runs in steps, returns one merged response, and can be retried."""
     async with connected() as (node, mail, _):
         await mail.create_account(ALICE)
         inbox = await mail.get_mailbox(ALICE, "INBOX")
@@ -96,8 +94,10 @@ async def test_many_uids_are_done_in_steps() -> None:
         assert again.changed == done.changed
 
 
-def test_ids_that_follow() -> None:
-    """Always the same, all different, UUIDv7 of the first one's time."""
+def test_step_ids_are_deterministic_and_distinct() -> None:
+    """Derived request ids are deterministic, distinct UUIDv7s with the timestamp of the first
+    id.
+    """
     first = client_ids.request_ids.next()
     found = [client_ids.following_id(first, number) for number in range(100)]
     assert found[0] == first
@@ -107,7 +107,7 @@ def test_ids_that_follow() -> None:
 
 
 async def test_changes_threads_searches_and_structures() -> None:
-    """What changed, what belongs together, what matches, and where the parts are."""
+    """The client lists changes, fetches threads, searches messages, and locates MIME parts."""
     async with connected() as (_, mail, _):
         state = await _state_of(mail)
         inbox = await mail.get_mailbox(ALICE, "INBOX")
@@ -141,9 +141,9 @@ async def _state_of(mail: AsyncClient) -> str:
     return mail.session.state_of(ALICE)
 
 
-async def test_a_watch_tells_of_every_change() -> None:
-    """Where each account begins, then what changes; an account that cannot be watched is told once
-    and left.
+async def test_a_watch_reports_every_change() -> None:
+    """A watch reports each account's start and changes, and ends an invalid account with one
+    event.
     """
     async with connected() as (_, mail, _):
         for each in (ALICE, BOB):
@@ -167,8 +167,8 @@ async def test_a_watch_tells_of_every_change() -> None:
 
 
 async def test_a_watch_outlives_its_streams(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A stream that breaks is opened again and goes on from the last states: no change is left out
-    and no beginning is told twice.
+    """A broken watch stream resumes without missing a change or repeating the `subscribed`
+    event.
     """
     monkeypatch.setattr(node_watch, "CHECK_S", 0.02)
     async with connected() as (node, mail, _):
@@ -187,10 +187,8 @@ async def test_a_watch_outlives_its_streams(monkeypatch: pytest.MonkeyPatch) -> 
             assert not event.change.subscribed
 
 
-async def test_reads_show_what_a_watch_told() -> None:
-    """The session of who watches asks for the state of the last event, or knows that the account is
-    gone.
-    """
+async def test_the_session_follows_a_watch() -> None:
+    """Each watch event updates the session, including the deletion of an account."""
     async with connected() as (_, mail, target):
         await mail.create_account(ALICE)
         async with AsyncClient(target, insecure=True, direct=False) as reader:
@@ -209,8 +207,8 @@ async def test_reads_show_what_a_watch_told() -> None:
             assert reader.session.state_of(ALICE) == mail.session.state_of(ALICE)
 
 
-async def test_a_watch_that_has_to_begin_anew_is_told_once() -> None:
-    """After an `end` with STATE_TOO_OLD reads show the account as it is, without another error."""
+async def test_state_too_old_from_a_watch_does_not_fail_later_reads() -> None:
+    """After a watch ends with STATE_TOO_OLD, reads return the current account without an error."""
     async with connected() as (_, mail, target):
         state = await _state_of(mail)
         await mail.delete_account(ALICE)
@@ -223,10 +221,8 @@ async def test_a_watch_that_has_to_begin_anew_is_told_once() -> None:
             await reader.get_account(ALICE)
 
 
-async def test_errors_and_lists_tell_states_too() -> None:
-    """A read after a write that came too late shows what came before it, and one after a list what
-    was listed.
-    """
+async def test_errors_and_listings_update_the_session() -> None:
+    """The session learns account states from precondition errors and from account listings."""
     async with connected() as (_, mail, target):
         state = await _state_of(mail)
         box = await mail.create_mailbox(ALICE, "Box")
@@ -246,7 +242,7 @@ async def test_errors_and_lists_tell_states_too() -> None:
 
 
 async def test_an_accepted_write_is_read_once_it_is_known_to_be_committed() -> None:
-    """wait_committed tells the state that the receipt could not."""
+    """wait_committed gives the session the state that the receipt of an ACCEPTED write lacked."""
     async with connected() as (node, mail, target):
         await mail.create_account(ALICE)
         node.map.policy.allow_accepted = True
@@ -258,9 +254,10 @@ async def test_an_accepted_write_is_read_once_it_is_known_to_be_committed() -> N
             assert other.session.state_of(ALICE) == now
 
 
-async def test_a_min_state_of_a_life_that_is_over() -> None:
-    """A client of 0.3.0 that was handed a token asks for it, of an account that the token's session
-    deleted: that is not found, and a later one of the name is shown.
+async def test_the_end_state_of_a_deleted_account_is_a_valid_min_state() -> None:
+    """With the end state of a deleted account as min_state, only a later incarnation is found.
+
+    A 0.3.0 client sends this state if it gets the token of a session that deleted the account.
     """
     async with connected() as (_, mail, _):
         state = await _state_of(mail)
@@ -274,8 +271,10 @@ async def test_a_min_state_of_a_life_that_is_over() -> None:
             await mail.list_changes(ALICE, state, min_state=end)
 
 
-async def test_changes_that_are_gone_take_no_promise_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After STATE_TOO_OLD a read shows what the session wrote all the same, at any replica."""
+async def test_trimmed_changes_do_not_weaken_session_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After STATE_TOO_OLD, reads become linearizable, so they still include the session's
+    writes.
+    """
     async with connected() as (_, mail, _):
         state = await _state_of(mail)
         await mail.deliver(MAIL, to=[ALICE])
@@ -291,13 +290,15 @@ async def test_changes_that_are_gone_take_no_promise_away(monkeypatch: pytest.Mo
 
 
 def mail_of_another(target: str) -> None:
-    """Delivers to Alice."""
+    """Deliver a message to alice with a separate client."""
     with Client(target, insecure=True, direct=False) as another:
         another.deliver(MAIL, to=[ALICE])
 
 
-async def test_the_twin_watches_too() -> None:
-    """Client does it with threads, and closing the generator ends them."""
+async def test_the_blocking_client_watches_accounts() -> None:
+    """The blocking client receives watch events, and closing the generator ends the
+    subscription.
+    """
     async with connected() as (node, mail, target):
         await mail.create_account(ALICE)
 
@@ -322,7 +323,9 @@ async def test_the_twin_watches_too() -> None:
 async def _told(
     stream: AsyncGenerator[change_pb2.WatchShardResponse, None], wanted: str
 ) -> tuple[str, set[str]]:
-    """What is told until an id has come, and the cursor behind that."""
+    """Read a shard watch until the id `wanted` has arrived, and return the cursor and all ids
+    seen.
+    """
     found: set[str] = set()
     async with asyncio.timeout(20):
         async for response in stream:
@@ -332,8 +335,8 @@ async def _told(
     raise AssertionError("the stream ended")
 
 
-async def test_a_shard_is_followed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Over streams that break, and by its cursor later: no change is left out."""
+async def test_a_shard_watch_misses_no_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A shard watch misses no change when its stream breaks or when it resumes from a cursor."""
     monkeypatch.setattr(node_watch_shard, "CHECK_S", 0.02)
     async with connected() as (node, mail, _):
         await mail.create_account(ALICE)
@@ -361,8 +364,8 @@ async def test_a_shard_is_followed(monkeypatch: pytest.MonkeyPatch) -> None:
                 await anext(stream)
 
 
-async def test_the_twin_follows_a_shard_too() -> None:
-    """The same call of Client."""
+async def test_the_blocking_client_watches_a_shard() -> None:
+    """watch_shard of the blocking client reports a delivery."""
     async with connected() as (node, mail, target):
         await mail.create_account(ALICE)
 
@@ -387,8 +390,8 @@ def _end(account_id: str, error: errors.MailraftError) -> change_pb2.WatchRespon
     return change_pb2.WatchResponse(account_id=account_id, end=end)
 
 
-def test_what_a_watch_remembers() -> None:
-    """States, what has begun, and how long to wait; what cannot pass is raised."""
+def test_watch_progress_tracks_states_and_backoff() -> None:
+    """Watch progress tracks states and subscriptions, backs off, and raises permanent errors."""
     watching = Watching({"a": "s1", "b": ""}, [])
     assert [each.subscribe.since_state for each in watching.requests()] == ["s1", ""]
     begun = change_pb2.WatchChange(state="s1", subscribed=True)

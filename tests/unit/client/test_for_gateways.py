@@ -1,4 +1,4 @@
-"""What gateways need of the API: headers, paths, packed UIDs, a watch that grows."""
+"""The API features that gateways need: raw headers, paths, UID ranges and changing watches."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ MAILS = [b"X-Kind: %d\r\nSubject: \xe4\r\n\r\nX-Kind: 1\r\n" % (n // 5 % 2) for 
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[str]:
-    """Its address."""
+    """Yield the address of a running node."""
     async with one_node(tmp_path) as address:
         yield address
 
 
 @pytest.fixture
 async def mail(node: str) -> AsyncIterator[AsyncClient]:
-    """Alice has MAILS, Bob has none."""
+    """Yield a client of a node where alice has the test messages and bob has none."""
     async with AsyncClient(node, insecure=True) as client:
         for account in ("alice", "bob"):
             await client.create_account(account)
@@ -41,15 +41,17 @@ async def mail(node: str) -> AsyncIterator[AsyncClient]:
 
 
 async def uid_set(mail: AsyncClient, *ranges: int) -> common_pb2.UidSet:
-    """Of Alice's INBOX."""
+    """Return a UID set with the given ranges in alice's INBOX."""
     inbox = await mail.get_mailbox("alice", "INBOX")
     return common_pb2.UidSet(mailbox_id=inbox.id, uid_validity=inbox.uid_validity, ranges=ranges)
 
 
-async def test_headers_come_as_they_were_written(
+async def test_headers_are_returned_verbatim(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Page by page; one that is too long is left out, never cut."""
+    """The HEADER view returns raw headers across pages, and omits rather than cuts an oversized
+    one.
+    """
     monkeypatch.setattr(headers, "PAGE_MESSAGES_MAX", 3)
     odd = [b"A: b\n\ntext", b"\r\ntext", b"A: no end", b"A: " + b"x" * 70_000 + b"\r\n\r\n"]
     await mail.append("alice", odd)
@@ -65,8 +67,8 @@ async def test_headers_come_as_they_were_written(
         await mail.list_messages("alice", view=MessageView.HEADER)
 
 
-async def test_a_mailbox_by_its_path(mail: AsyncClient) -> None:
-    """Names are compared as they are, from the top."""
+async def test_a_mailbox_is_found_by_its_exact_path(mail: AsyncClient) -> None:
+    """get_mailbox_by_path compares names exactly, starting at the top level."""
     above = await mail.create_mailbox("alice", "Archive")
     made = await mail.create_mailbox("alice", "20/26", parent_id=above.id)
     assert await mail.get_mailbox_by_path("alice", ["Archive", "20/26"]) == made
@@ -77,8 +79,10 @@ async def test_a_mailbox_by_its_path(mail: AsyncClient) -> None:
         await mail.get_mailbox_by_path("alice", [])
 
 
-async def test_a_search_for_uids(mail: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same wherever pages and replies end."""
+async def test_search_uids_is_independent_of_paging(
+    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """search_uids returns the same ranges wherever the server's pages end."""
     kind = MessageFilter(header={"name": "x-kind", "value": "1"})
     some = MessageFilter(all_of={"filters": [{"uid_set": await uid_set(mail, 7, 16)}, kind]})
     for examined_max in (1, 3, 100):
@@ -88,8 +92,8 @@ async def test_a_search_for_uids(mail: AsyncClient, monkeypatch: pytest.MonkeyPa
         assert await mail.search_uids("alice", some) == [(7, 10), (16, 16)]
 
 
-def test_uids_from_a_node_that_answers_messages() -> None:
-    """One of the last release does."""
+def test_uids_are_extracted_from_the_messages_of_an_old_node() -> None:
+    """UID ranges are built from complete messages, which nodes before 0.4.0 return instead."""
     places = [{"mailbox_id": "F1", "uid": 3}, {"mailbox_id": "F2", "uid": 9}]
     found = [(1, 2)]
     calls.add_uids(found, SearchMessagesResponse(messages=[{"memberships": places}]), "F1")
@@ -99,14 +103,16 @@ def test_uids_from_a_node_that_answers_messages() -> None:
 async def test_a_search_among_uids_finds_each_once(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Wherever a page ends, and where ranges overlap."""
+    """A search within UID ranges finds each message once, despite page ends and overlapping
+    ranges.
+    """
     monkeypatch.setattr(search, "EXAMINED_MAX", 2)
     only = MessageFilter(uid_set=await uid_set(mail, 2, 4, 4, 5, 9, 9, 19, 2**32 - 1))
     assert await mail.search_uids("alice", only) == [(2, 5), (9, 9), (19, 20)]
 
 
 async def test_uids_of_a_large_mailbox(mail: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From its gaps while those are few, and by a walk after that."""
+    """list_uids uses the recorded UID gaps while they are few, and scans the mailbox otherwise."""
     monkeypatch.setattr(queries, "UIDS_MAX", 2)
     monkeypatch.setattr(steps, "STEP_S", 0)
     with monkeypatch.context() as without_a_walk:
@@ -119,8 +125,8 @@ async def test_uids_of_a_large_mailbox(mail: AsyncClient, monkeypatch: pytest.Mo
     assert await mail.list_uids("alice") == [(2, 4), (7, 7), (9, 9), (11, 19)]
 
 
-async def test_accounts_come_and_go_while_a_watch_runs(mail: AsyncClient) -> None:
-    """It may begin with none."""
+async def test_accounts_are_added_and_removed_while_a_watch_runs(mail: AsyncClient) -> None:
+    """A watch can start with an empty WatchList and follows later additions and removals."""
     accounts = WatchList()
     async with aclosing(mail.watch(accounts)) as events:
         asyncio.get_running_loop().call_later(0.01, accounts.add, "alice")
@@ -134,8 +140,10 @@ async def test_accounts_come_and_go_while_a_watch_runs(mail: AsyncClient) -> Non
 
 
 @pytest.mark.usefixtures("mail")
-async def test_the_same_without_asyncio(node: str) -> None:
-    """An account that comes back begins anew."""
+async def test_a_watch_list_works_with_the_blocking_client(node: str) -> None:
+    """In the blocking client, an account that is removed and added again gets a new
+    subscription.
+    """
 
     def watch() -> None:
         accounts = WatchList()
@@ -152,7 +160,9 @@ async def test_the_same_without_asyncio(node: str) -> None:
 
 
 def test_the_end_of_an_old_subscription_does_not_end_the_new_one() -> None:
-    """It was on its way when the account came back."""
+    """The confirmation of an earlier unsubscribe does not end a newer subscription to the
+    account.
+    """
     accounts = WatchList()
     watching = Watching(accounts, [])
     for change in (accounts.add, accounts.remove, accounts.add):
@@ -163,10 +173,10 @@ def test_the_end_of_an_old_subscription_does_not_end_the_new_one() -> None:
     assert [watching.take(each) for each in (begun, ended, begun)] == [False, False, True]
 
 
-async def test_a_password_that_matched_counts_while_it_is_set(
+async def test_a_verified_password_is_cached_while_it_is_set(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without the work of hashing; for no other account, and not once it is changed."""
+    """A verified password needs no hashing again, but only for its account and until it changes."""
     for account in ("alice", "bob"):
         await mail.set_password(account, passwords.hashed(f"of {account}"))
     await mail.check_password("alice", "of alice")

@@ -1,4 +1,4 @@
-"""An account is its incarnation: nothing carries over to a later account with the same id."""
+"""An account is identified by its incarnation, so nothing carries over when its id is reused."""
 
 from __future__ import annotations
 
@@ -25,14 +25,16 @@ LARGE = MAIL + b"0123456789abcde\n" * 70_000
 
 @pytest.fixture(params=[3, 4])
 async def address(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[str]:
-    """A node below and at the level that makes the check atomic."""
+    """Yield the address of a node below, or at, the feature level with atomic incarnation
+    checks.
+    """
     async with one_node(tmp_path, request.param) as found:
         yield found
 
 
 @pytest.fixture
 async def mail(address: str) -> AsyncIterator[AsyncClient]:
-    """Alice and bob have accounts."""
+    """Yield a client of a node that has the accounts alice and bob."""
     async with AsyncClient(address, insecure=True) as client:
         await client.create_account("alice")
         await client.create_account("bob")
@@ -40,23 +42,23 @@ async def mail(address: str) -> AsyncIterator[AsyncClient]:
 
 
 async def recreate(mail: AsyncClient) -> str:
-    """Replaces the account alice and returns the new incarnation."""
+    """Delete and recreate the account alice, and return the new incarnation."""
     await mail.delete_account("alice", force=True)
     return (await mail.create_account("alice")).incarnation
 
 
 async def bound(mail: AsyncClient) -> AsyncClient:
-    """Returns a view of the current incarnation of alice."""
+    """Return a client view that is bound to the current incarnation of alice."""
     return mail.for_incarnation("alice", (await mail.get_account("alice")).incarnation)
 
 
 async def count(mail: AsyncClient, account_id: str = "alice") -> int:
-    """Returns the number of messages in an account."""
+    """Return the number of messages in an account."""
     return (await mail.get_account(account_id)).usage.messages
 
 
 def calls_of(view: AsyncClient, message_id: str) -> list[Callable[[], Awaitable[object]]]:
-    """Returns one call of each kind; the last one deletes the account."""
+    """Return one client call of each kind. The last call deletes the account."""
 
     async def download() -> list[bytes]:
         return [chunk async for chunk in view.download("alice", message_id)]
@@ -79,7 +81,7 @@ def calls_of(view: AsyncClient, message_id: str) -> list[Callable[[], Awaitable[
 
 
 async def test_a_view_serves_its_own_incarnation(mail: AsyncClient) -> None:
-    """The precondition refuses nothing while the account is the same."""
+    """A view's incarnation precondition rejects no call while the account is unchanged."""
     receipt = await mail.deliver(MAIL, ["alice"])
     account = await mail.get_account("alice")
     assert incarnation_of(receipt.recipients[0].state) == account.incarnation
@@ -91,8 +93,11 @@ async def test_a_view_serves_its_own_incarnation(mail: AsyncClient) -> None:
 async def test_a_view_cannot_reach_a_later_incarnation(
     mail: AsyncClient, address: str, monkeypatch: pytest.MonkeyPatch, same_session: bool
 ) -> None:
-    """The node refuses every read and write, and the new account stays as it is."""
-    monkeypatch.setattr(Transport, "feature_level", feature_levels.LEVEL)  # no check in the client
+    """The node rejects every read and write of a stale view, and the new account stays
+    unchanged.
+    """
+    # This disables the client's check.
+    monkeypatch.setattr(Transport, "feature_level", feature_levels.LEVEL)
     async with AsyncClient(address, insecure=True) as other:
         view = await bound(mail if same_session else other)
         await recreate(mail)
@@ -109,7 +114,9 @@ async def test_a_view_cannot_reach_a_later_incarnation(
 async def test_the_client_checks_for_a_node_that_ignores_the_precondition(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A write is refused during a rolling upgrade too, when the leader still runs 0.4.0."""
+    """A stale view's write is rejected even during a rolling upgrade, while the leader runs
+    0.4.0.
+    """
 
     async def ignore(*_: object) -> None: ...
 
@@ -123,7 +130,7 @@ async def test_the_client_checks_for_a_node_that_ignores_the_precondition(
 
 
 async def test_a_watch_of_a_view_ends_at_a_later_incarnation(mail: AsyncClient) -> None:
-    """The caller gets no event of the new account."""
+    """A watch on a stale view ends with ACCOUNT_NOT_FOUND and gets no event of the new account."""
     view = await bound(mail)
     await recreate(mail)
     async with aclosing(view.watch(["alice"])) as events:
@@ -132,7 +139,7 @@ async def test_a_watch_of_a_view_ends_at_a_later_incarnation(mail: AsyncClient) 
 
 
 async def test_the_blocking_client_has_views(mail: AsyncClient, address: str) -> None:
-    """Closing a view leaves the client open."""
+    """The blocking client supports incarnation views, and closing a view leaves the client open."""
     old = (await mail.get_account("alice")).incarnation
     new = await recreate(mail)
 
@@ -149,7 +156,9 @@ async def test_the_blocking_client_has_views(mail: AsyncClient, address: str) ->
 
 @pytest.mark.parametrize("raw", [MAIL, LARGE], ids=["small", "large"])
 async def test_request_ids_are_not_inherited(mail: AsyncClient, raw: bytes) -> None:
-    """Each incarnation gets a delivery once, and another recipient does not get it again."""
+    """A repeated request id delivers once to each incarnation, without duplicates for other
+    accounts.
+    """
     delivery, creation = request_ids.next(), request_ids.next()
     for _ in range(3):
         for _ in range(2):
@@ -164,7 +173,7 @@ async def test_request_ids_are_not_inherited(mail: AsyncClient, raw: bytes) -> N
 
 
 async def test_an_inherited_request_id_may_have_other_content(mail: AsyncClient) -> None:
-    """The new account does not answer REQUEST_ID_REUSED for its predecessor."""
+    """A new account does not report REQUEST_ID_REUSED for an id that its predecessor used."""
     request_id = request_ids.next()
     await mail.append("alice", [MAIL], request_id=request_id)
     await recreate(mail)
@@ -174,7 +183,7 @@ async def test_an_inherited_request_id_may_have_other_content(mail: AsyncClient)
 
 
 async def test_a_late_retry_of_a_deletion_spares_the_successor(mail: AsyncClient) -> None:
-    """DeleteAccount stays idempotent across incarnations."""
+    """A late retry of DeleteAccount does not delete a newer account with the same id."""
     request_id = request_ids.next()
     await mail.delete_account("alice", request_id=request_id)
     await mail.create_account("alice")
@@ -185,7 +194,9 @@ async def test_a_late_retry_of_a_deletion_spares_the_successor(mail: AsyncClient
 async def test_an_accepted_delivery_does_not_inherit_its_request_id(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader does not answer early where only the reply shows that it must propose again."""
+    """An ACCEPTED delivery reaches a new incarnation even if the predecessor used its request
+    id.
+    """
     policy = cluster_pb2.LevelPolicy(allow_accepted=True)
     monkeypatch.setattr(NodeServer, "policy", lambda _: policy)
     request_id = request_ids.next()
@@ -197,7 +208,7 @@ async def test_an_accepted_delivery_does_not_inherit_its_request_id(
 
 
 async def test_every_replica_serves_a_new_incarnation(tmp_path: Path) -> None:
-    """A follower that has not applied the creation yet catches up instead of denying it."""
+    """A follower that has not applied an account's creation catches up instead of denying it."""
     async with all_up(tmp_path) as nodes, nodes.client() as mail, nodes.client() as reader:
         await mail.create_account("alice")
         for replica in (await mail.locate("alice")).shard.replicas:

@@ -1,4 +1,4 @@
-"""What the client is made of: request ids, sessions, contents, receipts."""
+"""Tests of the client's components: request ids, sessions, body encoding and downloads."""
 
 import hashlib
 import json
@@ -17,12 +17,14 @@ from mailraft.wire import bodies, tokens
 
 
 def state(modseq: int, incarnation: int = 1) -> str:
-    """A state as the server makes it."""
+    """Return an account state in the server's format."""
     return tokens.encode_state(tokens.State(1, incarnation, modseq))
 
 
 def test_request_ids_are_rising_uuid7s(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Version 7 of this moment, and above all before, also when the clock goes back."""
+    """Request ids are UUIDv7s of the current time and always increase, even if the clock goes
+    back.
+    """
     ids = RequestIds()
     now_ns = 1_700_000_000_000 * 1_000_000
     made = []
@@ -36,7 +38,7 @@ def test_request_ids_are_rising_uuid7s(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_request_ids_of_threads_differ() -> None:
-    """No two threads get the same id."""
+    """Concurrent threads never get the same request id."""
     ids = RequestIds()
     with ThreadPoolExecutor(4) as pool:
         made = list(pool.map(lambda _: ids.next(), range(2000)))
@@ -44,7 +46,9 @@ def test_request_ids_of_threads_differ() -> None:
 
 
 def test_a_session_remembers_the_highest_state() -> None:
-    """A reply that comes late lowers nothing; a new incarnation is above an earlier one."""
+    """A late response never lowers the session's state, and a new incarnation outranks an old
+    one.
+    """
     session = Session()
     for seen in (state(5), state(300), state(7), ""):
         session.observe("alice", seen)
@@ -57,8 +61,9 @@ def test_a_session_remembers_the_highest_state() -> None:
 
 @pytest.mark.parametrize("handed", [False, True], ids=["itself", "by its token"])
 def test_a_session_knows_what_it_deleted(handed: bool) -> None:
-    """A replica that is behind would still show the account: reads of it ask a quorum, until a
-    reply tells of a later life of that name. One that comes late tells of the earlier.
+    """Reads of a deleted account are linearizable until a response shows a later incarnation.
+
+    A lagging replica would still have the account, and late responses about it change nothing.
     """
     session = Session()
     session.observe("alice", state(5))
@@ -77,12 +82,12 @@ def test_a_session_knows_what_it_deleted(handed: bool) -> None:
     again = calls.read_options("alice", session, {}, {})
     assert again.consistency == common_pb2.CONSISTENCY_SESSION
     assert again.min_state == state(1, incarnation=2)
-    session.deleted("alice", state(6))  # the answer to a retry
+    session.deleted("alice", state(6))  # This is the response to a retry.
     assert not session.is_gone("alice")
 
 
-def test_a_new_life_that_is_heard_of_meanwhile_does_not_show_the_old_one() -> None:
-    """By another thread, while a read decides what to ask for."""
+def test_a_concurrently_observed_incarnation_does_not_expose_the_old_one() -> None:
+    """A read never accepts a deleted incarnation, even if another thread observes a new one."""
 
     class Shared(Session):
         def state_of(self, account_id: str) -> str:
@@ -96,8 +101,8 @@ def test_a_new_life_that_is_heard_of_meanwhile_does_not_show_the_old_one() -> No
     assert asked.min_state or asked.consistency == common_pb2.CONSISTENCY_LINEARIZABLE
 
 
-def test_a_deletion_without_a_state_holds_until_one_is_told() -> None:
-    """As one that was only accepted, or of a newer server."""
+def test_a_deletion_without_a_state_holds_until_any_state_is_observed() -> None:
+    """A deletion without a usable state is remembered until the session observes any state."""
     session = Session()
     for last in ("", "9new"):
         session.observe("alice", state(5))
@@ -109,7 +114,7 @@ def test_a_deletion_without_a_state_holds_until_one_is_told() -> None:
 
 
 def test_tokens_are_shared_with_clients_of_0_3_0() -> None:
-    """They hold pairs of an account and a state that every server takes as a min_state."""
+    """Session tokens keep the 0.3.0 format: pairs of an account and a state valid as min_state."""
     old = "1" + urlsafe_b64encode(json.dumps([["alice", state(5)]]).encode()).decode()
     session = Session.from_token(old)
     assert session.state_of("alice") == state(5)
@@ -123,8 +128,8 @@ def test_tokens_are_shared_with_clients_of_0_3_0() -> None:
     assert ends["bob"] < tokens.decode_state(state(1))
 
 
-def test_a_session_forgets_the_longest_unused() -> None:
-    """It is bounded; use keeps an account in it."""
+def test_a_session_forgets_the_least_recently_used_account() -> None:
+    """A full session evicts the least recently used account."""
     session = Session(accounts_max=2)
     session.observe("alice", state(1))
     session.observe("bob", state(2))
@@ -134,8 +139,8 @@ def test_a_session_forgets_the_longest_unused() -> None:
     assert known == ["alice", "carol"]
 
 
-def test_a_session_travels_as_a_string() -> None:
-    """Its token makes an equal session; another string is refused."""
+def test_a_session_round_trips_through_its_token() -> None:
+    """A session's token restores an equal session, and any other string is rejected."""
     session = Session()
     session.observe("ålice@example.org", state(9))
     session.observe("bob", "state-of-a-newer-server")
@@ -145,8 +150,8 @@ def test_a_session_travels_as_a_string() -> None:
             Session.from_token(bad)
 
 
-def test_states_of_a_newer_server_are_taken_as_they_come() -> None:
-    """What cannot be compared counts as later."""
+def test_the_last_state_of_a_newer_server_wins() -> None:
+    """A state in an unknown format counts as newer than the known state."""
     session = Session()
     for seen in (state(9), "9new", "9newer"):
         session.observe("alice", seen)
@@ -154,7 +159,7 @@ def test_states_of_a_newer_server_are_taken_as_they_come() -> None:
 
 
 def test_contents_are_verified() -> None:
-    """A frame that opens to other bytes, or to more than it declares, is refused."""
+    """A zstd frame whose digest or size differs from its declaration raises IntegrityError."""
     raw = b"mail " * 100
     content = encode(raw, Packing(compress=True))
     assert decode(content) == raw
@@ -170,7 +175,9 @@ def test_contents_are_verified() -> None:
 
 
 def test_the_dictionary_is_used_once_every_server_has_it() -> None:
-    """By the feature level of the map; frames say what they were made with, and it is checked."""
+    """The feature level selects the dictionary, each frame names it, and an unknown one is
+    rejected.
+    """
     raw = b"Content-Type: text/plain; charset=us-ascii\r\nMIME-Version: 1.0\r\n\r\n"
     before, after = bodies.dictionary_at(1), bodies.dictionary_at(2)
     assert bodies.dictionary_at(0) == before
@@ -178,20 +185,20 @@ def test_the_dictionary_is_used_once_every_server_has_it() -> None:
     assert (plain.zstd.dictionary, small.zstd.dictionary) == (0, bodies.MAIL_DICTIONARY)
     assert 2 * len(small.zstd.data) < len(plain.zstd.data or raw)
     assert decode(small) == decode(plain) == raw
-    small.zstd.dictionary += 1  # of a newer version
+    small.zstd.dictionary += 1  # This simulates a newer release.
     with pytest.raises(IntegrityError, match="dictionary 2"):
         decode(small)
     assert not encode(raw + b"x" * 100_000, Packing(True, after)).zstd.dictionary
 
 
 def chunk(data: bytes, crc32c: int | None = None) -> blob_pb2.DownloadBlobResponse:
-    """A part of a download, with its checksum or another."""
+    """Return a download chunk with its correct checksum, or with the given one."""
     checksum = google_crc32c.value(data) if crc32c is None else crc32c
     return blob_pb2.DownloadBlobResponse(chunk=blob_pb2.BlobChunk(data=data, crc32c=checksum))
 
 
 def header(raw: bytes, blob_id: str = "B1-0") -> blob_pb2.DownloadBlobResponse:
-    """The first part of a download."""
+    """Return the download header for a body."""
     told = blob_pb2.DownloadHeader(
         blob_id=blob_id, size_bytes=len(raw), sha256=hashlib.sha256(raw).digest()
     )
@@ -199,7 +206,7 @@ def header(raw: bytes, blob_id: str = "B1-0") -> blob_pb2.DownloadBlobResponse:
 
 
 def test_a_download_is_verified_chunk_by_chunk_and_as_a_whole() -> None:
-    """A damaged chunk, a missing end, other bytes and a different blob are all found."""
+    """A download detects a corrupt chunk, missing bytes, a wrong digest and a different blob."""
     asked = blob_pb2.DownloadBlobRequest()
     download = Download(asked)
     assert [download.feed(part) for part in (header(b"abcd"), chunk(b"ab"))] == [b"", b"ab"]

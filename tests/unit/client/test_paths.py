@@ -1,4 +1,4 @@
-"""Mailboxes by the words that people have for them."""
+"""Mailboxes are found by the paths, ids and roles that users type."""
 
 from __future__ import annotations
 
@@ -23,14 +23,16 @@ ALL = [
 ]
 
 
-def test_paths() -> None:
-    """Names from the top, with / in between, whatever the order of the list."""
+def test_a_path_joins_the_names_from_the_top_level() -> None:
+    """A path joins the names from the top level with slashes, in whatever order they are listed."""
     assert paths(ALL[::-1])["F3"] == "Archive/2026"
     assert paths(ALL)["F9"] == "INBOX/inbox"
 
 
-def test_paths_of_a_list_that_changed_while_it_was_read() -> None:
-    """One that seems to be below itself has an end all the same."""
+def test_a_cycle_of_parents_yields_a_finite_path() -> None:
+    """A mailbox that appears to be its own parent after a concurrent move still gets a finite
+    path.
+    """
     assert paths([Mailbox(id="F2", name="a", parent_id="F2")])["F2"].startswith("a/a/a")
 
 
@@ -46,27 +48,27 @@ def test_paths_of_a_list_that_changed_while_it_was_read() -> None:
         ("trash", "F4"),
         ("\\Trash", "F4"),
         ("Papierkorb", "F4"),
-        ("Bu\N{COMBINING DIAERESIS}ro", "F5"),  # as a Mac types it
+        ("Bu\N{COMBINING DIAERESIS}ro", "F5"),  # macOS uses decomposed characters.
         ("a/b", "F6"),
         ("Work", "F7"),
         ("work", "F8"),
     ],
 )
-def test_what_is_meant(named: str, meant: str) -> None:
-    """A path, an id or a role; the same spelling goes before another case."""
+def test_a_mailbox_is_found_by_path_id_or_role(named: str, meant: str) -> None:
+    """A path, an id or a role finds the mailbox, and an exact match wins over another case."""
     assert find(ALL, named).id == meant
 
 
-def test_what_is_not_there() -> None:
-    """It says so, with the nearest that is."""
+def test_an_unknown_mailbox_gets_a_suggestion() -> None:
+    """An unknown path raises MailboxNotFoundError, which suggests the closest existing path."""
     with pytest.raises(errors.MailboxNotFoundError, match="'Archiv': did you mean 'Archive'"):
         find(ALL, "Archiv")
     with pytest.raises(errors.MailboxNotFoundError, match="no mailbox 'F77'"):
         find(ALL, "F77")
 
 
-def test_what_may_be_either() -> None:
-    """It is not guessed: the ids are told."""
+def test_an_ambiguous_reference_is_rejected() -> None:
+    """If several mailboxes match, the error lists their ids instead of choosing one."""
     with pytest.raises(errors.BadFieldError, match=r"Work \(F7\) or work \(F8\): give the id"):
         find(ALL, "WORK")
     with pytest.raises(errors.BadFieldError, match="give the id"):

@@ -1,5 +1,6 @@
-"""A call in steps, one of which loses its answer: the error names the request id that repeats the
-whole, and repeated it is done once.
+"""A multi-step call that loses a response can be retried with the request id from its error.
+
+The retried call takes effect exactly once.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ MAILS = [b"Subject: %d\r\n\r\n" % number for number in range(6)]
 
 
 class Box:
-    """Where the mails of a test are."""
+    """The accounts, mailboxes and messages that a test starts with."""
 
     def __init__(self, mail: Client) -> None:
         mail.create_account(ALICE)
@@ -69,12 +70,12 @@ def _delivered(mail: Client, raw: bytes, args: Any) -> object:
 
 
 class Losing:
-    """Between a client and its transport: the n-th command of a call is not answered."""
+    """A fault injector that drops the response to the n-th write request of a client."""
 
     def __init__(self, mail: Client) -> None:
         self.commands = 0
         self.lose: int | None = None
-        self.refused = False  # instead: nothing is done
+        self.refused = False  # If set, the request is rejected instead.
         transport = mail._transport
         for owner, attribute, name in (
             (mail, "_send", "unary"),
@@ -105,7 +106,7 @@ class Losing:
 
 
 def _shown(mail: Client) -> list[object]:
-    """All that is there."""
+    """Return a description of all mailboxes and messages of the test accounts."""
     found: list[object] = []
     for account in (ALICE, BOB):
         for mailbox in mail.list_mailboxes(account):
@@ -117,7 +118,9 @@ def _shown(mail: Client) -> list[object]:
 
 
 async def tried(work: Callable[[Client, Box, Losing], object]) -> tuple[list[object], int]:
-    """What is there after some work on a new store, and how many commands that took."""
+    """Run `work` on a new store, and return the resulting contents and the number of write
+    requests.
+    """
     async with running() as (node, _):
         node.time_ms = time.time_ns() // 1_000_000
 
@@ -134,9 +137,9 @@ async def tried(work: Callable[[Client, Box, Losing], object]) -> tuple[list[obj
 async def test_a_call_is_repeated_by_the_id_that_its_error_names(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whichever of its answers was lost."""
-    monkeypatch.setattr(selection, "PAIRS_MAX", 1)  # each range of UIDs is a command
-    monkeypatch.setattr(bodies, "_PAUSE_S", 1e9)  # an upload is not gone on with
+    """A retry with the error's request id gives the same result, whichever response was lost."""
+    monkeypatch.setattr(selection, "PAIRS_MAX", 1)  # Each UID range becomes one step.
+    monkeypatch.setattr(bodies, "_PAUSE_S", 1e9)  # This keeps uploads from resuming.
     call = CALLS[name]
     wanted, commands = await tried(lambda mail, at, _: call(mail, at, {}))
     assert commands == STEPS.get(name, 1)
@@ -151,11 +154,15 @@ async def test_a_call_is_repeated_by_the_id_that_its_error_names(
 
     for lose in range(commands):
         found, _ = await tried(repeated)
-        assert found == wanted, f"the answer to command {lose} was lost"
+        assert found == wanted, f"the response to request {lose} was lost"
 
 
-async def test_half_a_call_is_never_told_to_be_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A first step that finds no leader did nothing; after a later one the call is half done."""
+async def test_a_partly_applied_call_is_reported_as_commit_unknown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """NO_LEADER in the first step is raised as such, but in a later step it becomes
+    COMMIT_UNKNOWN.
+    """
     monkeypatch.setattr(selection, "PAIRS_MAX", 1)
     request_id = request_ids.next()
 

@@ -12,7 +12,9 @@ from mailraft.client.ids import request_ids
 @pytest.mark.parametrize("level", [3, 4])
 @pytest.mark.parametrize("lines", [10, 70_000], ids=["inline", "uploaded"])
 async def test_a_retry_into_a_full_account(tmp_path: Path, level: int, lines: int) -> None:
-    """It gets the first answer, also with fewer recipients; other mail is still refused."""
+    """A retry gets the original result, even with fewer recipients, while new messages are
+    rejected.
+    """
     raw = b"Subject: hello\r\n\r\n" + b"0123456789abcde\n" * lines
     async with one_node(tmp_path, level) as node, AsyncClient(node, insecure=True) as mail:
         for name in ("alice", "bob", "carol"):

@@ -1,4 +1,4 @@
-"""Clients that go through routers only, and what their waits may not lead to."""
+"""Tests of clients that use only routers, and of how a delivery divides its time among shards."""
 
 from __future__ import annotations
 
@@ -21,19 +21,20 @@ COMMIT_UNKNOWN = error_pb2.ERROR_REASON_COMMIT_UNKNOWN
 
 
 def addresses(cluster: FakeCluster) -> list[str]:
-    """Of its nodes, which are the routers here."""
+    """Return the addresses of the fake nodes, which act as routers in these tests."""
     return [node.address for node in cluster.nodes.values()]
 
 
 def answer(*recipients: delivery_pb2.RecipientResult) -> delivery_pb2.DeliverMessagesResponse:
-    """Of one delivery."""
+    """Return a response to one delivery with the given recipient results."""
     result = delivery_pb2.DeliveryResult(recipients=recipients)
     return delivery_pb2.DeliverMessagesResponse(results=[result])
 
 
-async def test_who_goes_through_routers_never_asks_them_for_the_map() -> None:
-    """A slow one is waited for: with the map of the cluster the client would go past them, to nodes
-    that it may not reach.
+async def test_a_routed_client_never_fetches_the_cluster_map() -> None:
+    """A client with direct=False waits for a slow router and never probes for the cluster map.
+
+    With the real map, it would bypass the routers and call nodes that it may be unable to reach.
     """
     async with fake_cluster() as cluster:
 
@@ -51,9 +52,7 @@ async def test_who_goes_through_routers_never_asks_them_for_the_map() -> None:
 
 @pytest.mark.parametrize("ack", [common_pb2.ACK_LEVEL_QUORUM, common_pb2.ACK_LEVEL_ALL])
 async def test_the_default_level_of_the_cluster_is_known_behind_routers(ack: int) -> None:
-    """A write that names no level waits for all replicas where that is the default: one try has all
-    the time, and is not given up for another.
-    """
+    """If the cluster's default level is ALL, one attempt of a write gets the whole deadline."""
     async with fake_cluster(1) as cluster:
 
         async def told(_: Any) -> cluster_pb2.GetCapabilitiesResponse:
@@ -73,7 +72,7 @@ async def test_the_default_level_of_the_cluster_is_known_behind_routers(ack: int
 async def deliver(
     targets: list[str], direct: bool, deadline_s: float, *accounts: str
 ) -> list[delivery_pb2.RecipientResult]:
-    """By the blocking client."""
+    """Deliver a message with the blocking dispatcher, and return the recipient results."""
 
     def run() -> list[delivery_pb2.RecipientResult]:
         dispatcher = BlockingDispatcher(targets, Insecure(), direct=direct)
@@ -84,8 +83,8 @@ async def deliver(
     return await asyncio.to_thread(run)
 
 
-async def test_a_shard_in_trouble_leaves_the_others_their_time() -> None:
-    """The blocking client asks one after the other."""
+async def test_a_failing_shard_does_not_use_up_the_time_of_others() -> None:
+    """The blocking client delivers to a healthy shard even if an earlier shard has no leader."""
     async with fake_cluster() as cluster:
         stuck, well = cluster.account_in(0), cluster.account_in(1)
         cluster.leaders[0] = 0
@@ -95,8 +94,8 @@ async def test_a_shard_in_trouble_leaves_the_others_their_time() -> None:
         assert not refused.message_id
 
 
-async def test_a_shard_that_recovers_is_asked_again_in_the_end() -> None:
-    """What is left of the time is for those that had too little."""
+async def test_a_shard_that_recovers_is_retried_at_the_end() -> None:
+    """The time that other shards did not use goes to the shards that timed out."""
     async with fake_cluster() as cluster:
         stuck, well = cluster.account_in(0), cluster.account_in(1)
         cluster.leaders[0] = 0
@@ -109,8 +108,8 @@ async def test_a_shard_that_recovers_is_asked_again_in_the_end() -> None:
         assert all(each.message_id for each in results)
 
 
-async def test_a_fate_that_is_not_known_is_told_whatever_else_is_said() -> None:
-    """By a later try, or of another recipient of the same call."""
+async def test_an_unknown_outcome_is_reported_despite_other_errors() -> None:
+    """COMMIT_UNKNOWN is not hidden by the error of a later attempt or of another recipient."""
     async with fake_cluster(1) as cluster:
         calls = 0
 
@@ -129,6 +128,6 @@ async def test_a_fate_that_is_not_known_is_told_whatever_else_is_said() -> None:
 
         cluster.nodes[1].hooks["DeliverMessages"] = mixed
         first, last = await deliver(addresses(cluster), False, 2.0, "a", "b")
-        assert calls > 1, "COMMIT_UNKNOWN is worth another try: it has a request_id"
+        assert calls > 1, "COMMIT_UNKNOWN must be retried, because the delivery has a request_id"
         assert first.reason in {QUORUM_UNAVAILABLE, COMMIT_UNKNOWN}
         assert last.reason == COMMIT_UNKNOWN

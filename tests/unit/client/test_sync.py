@@ -1,4 +1,4 @@
-"""Client, the synchronous twin, against the same store; and that it is the twin."""
+"""The blocking Client behaves like AsyncClient and is generated from it."""
 
 import asyncio
 import inspect
@@ -13,14 +13,16 @@ from mailraft.client import AsyncClient, Client, errors
 
 @pytest.fixture
 async def store() -> AsyncIterator[FakeStore]:
-    """A store that is served."""
+    """Yield a running fake store."""
     async with serving(FakeStore()) as running:
         yield running
 
 
 @pytest.mark.parametrize("direct", [True, False])
-async def test_the_twin_does_the_same(store: FakeStore, direct: bool) -> None:
-    """Client, in a thread, does what AsyncClient does, retries included."""
+async def test_the_blocking_client_behaves_like_the_async_client(
+    store: FakeStore, direct: bool
+) -> None:
+    """Client delivers, reads, resumes downloads and retries in the same way as AsyncClient."""
 
     def scenario() -> None:
         with Client(["127.0.0.1:1", store.address], insecure=True, direct=direct) as mail:
@@ -49,8 +51,8 @@ async def test_the_twin_does_the_same(store: FakeStore, direct: bool) -> None:
     assert len(store.accounts["alice"].messages) == 2
 
 
-async def test_the_twin_finds_a_new_leader(store: FakeStore) -> None:
-    """A node that does not lead names who does, and is believed."""
+async def test_the_blocking_client_finds_a_new_leader(store: FakeStore) -> None:
+    """The blocking client follows the leader address in a NOT_LEADER error."""
     async with serving(FakeStore()) as follower:
         follower.leader_address = store.address
 
@@ -62,8 +64,8 @@ async def test_the_twin_finds_a_new_leader(store: FakeStore) -> None:
         assert await asyncio.to_thread(scenario) in store.accounts["alice"].messages
 
 
-async def test_close_ends_what_other_threads_wait_for(store: FakeStore) -> None:
-    """A call under way in another thread ends with the client."""
+async def test_close_ends_the_calls_of_other_threads(store: FakeStore) -> None:
+    """Closing the client ends a call that is running in another thread."""
     with Client(store.address, insecure=True) as mail:
         await asyncio.to_thread(mail.create_account, "alice")
         store.delay_s = 30
@@ -74,8 +76,8 @@ async def test_close_ends_what_other_threads_wait_for(store: FakeStore) -> None:
             await call
 
 
-def test_the_twins_have_one_face() -> None:
-    """Public methods and their signatures are equal, but for what makes one of them async."""
+def test_both_clients_have_the_same_interface() -> None:
+    """Both clients have the same public methods and signatures, apart from async types."""
 
     def face(kind: type) -> dict[str, str]:
         members = inspect.getmembers(kind, inspect.isfunction)
@@ -89,13 +91,13 @@ def test_the_twins_have_one_face() -> None:
     assert face(AsyncClient) == face(Client)
 
 
-def test_the_twin_is_as_generated() -> None:
-    """client/sync is what tools/gen_sync_client.py makes of client/aio."""
+def test_the_generated_client_is_up_to_date() -> None:
+    """client/sync matches what tools/gen_sync_client.py generates from client/aio."""
     assert gen_sync_client.main(["--check"]) == 0
 
 
-def test_a_source_that_outgrew_its_replacements_is_refused() -> None:
-    """What the generator cannot turn into plain calls stops it."""
+def test_the_generator_rejects_code_that_it_cannot_convert() -> None:
+    """The generator fails if a pattern is obsolete or if async code would remain in its output."""
     source = gen_sync_client.SOURCE.read_text("utf-8")
     with pytest.raises(SystemExit, match="aenter"):
         gen_sync_client.generate(source.replace("__aenter__", "__enter__"))

@@ -1,4 +1,4 @@
-"""Large messages from the client: by upload, by both clients alike."""
+"""Both clients send large messages as resumable uploads."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CHUNKS = len(LARGE) // limits.CHUNK_BYTES
 
 @pytest.fixture
 async def store() -> AsyncIterator[FakeStore]:
-    """A store with two accounts, that serves."""
+    """Yield a running fake store with the accounts alice and bob."""
     async with serving(FakeStore()) as found:
         async with AsyncClient(found.address, insecure=True) as mail:
             await mail.create_account("alice")
@@ -27,8 +27,10 @@ async def store() -> AsyncIterator[FakeStore]:
         yield found
 
 
-async def test_a_large_mail_is_uploaded_to_each_recipient(store: FakeStore) -> None:
-    """No account may read what is another's, so each gets the bytes; who refuses is told apart."""
+async def test_a_large_message_is_uploaded_to_each_recipient(store: FakeStore) -> None:
+    """Each recipient's account gets its own upload, and a failed upload fails only that
+    recipient.
+    """
     async with AsyncClient(store.address, insecure=True) as mail:
         receipt = await mail.deliver(LARGE, to=["alice", "nobody", "bob"])
         assert list(receipt.failed) == ["nobody"]
@@ -41,8 +43,8 @@ async def test_a_large_mail_is_uploaded_to_each_recipient(store: FakeStore) -> N
         assert again.recipients[0].message_id == receipt.recipients[0].message_id
 
 
-async def test_an_upload_goes_on_where_it_broke(store: FakeStore) -> None:
-    """What the store has is not sent again, under one request id; a file is never held whole."""
+async def test_an_interrupted_upload_resumes(store: FakeStore) -> None:
+    """An interrupted upload resumes at the stored offset, with the same request id."""
     store.break_after_chunks = [5, 3, 0]
     async with AsyncClient(store.address, insecure=True) as mail:
         file = io.BytesIO(b"skipped" + LARGE)
@@ -57,7 +59,7 @@ async def test_an_upload_goes_on_where_it_broke(store: FakeStore) -> None:
 
 
 async def test_the_blocking_client_uploads_too(store: FakeStore) -> None:
-    """The same call, the same resumption."""
+    """The blocking client also resumes an interrupted upload."""
     store.break_after_chunks = [2]
 
     def run() -> str:
@@ -68,15 +70,17 @@ async def test_the_blocking_client_uploads_too(store: FakeStore) -> None:
     assert store.blobs["alice", blob_id] == LARGE
 
 
-async def test_what_is_small_is_not_uploaded(store: FakeStore) -> None:
-    """Up to 1 MiB a message travels in its call."""
+async def test_a_small_message_is_not_uploaded(store: FakeStore) -> None:
+    """A message of up to 1 MiB is sent inside the delivery request."""
     async with AsyncClient(store.address, insecure=True) as mail:
         await mail.deliver(LARGE[: limits.UPLOAD_ABOVE_BYTES], to=["alice"])
         assert not store.asked("UploadBlob")
 
 
 async def test_an_upload_has_a_limit(store: FakeStore) -> None:
-    """Above 50 MiB nothing is sent, and the error tells both limits."""
+    """A message above 50 MiB is rejected before anything is sent, and the error states the
+    limit.
+    """
     async with AsyncClient(store.address, insecure=True) as mail:
         with pytest.raises(errors.MessageTooLargeError) as raised:
             await mail.append("alice", [NewMessage(bytes(limits.UPLOAD_MAX_BYTES + 1))])

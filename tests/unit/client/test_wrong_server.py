@@ -1,4 +1,4 @@
-"""Whoever names a wrong address or certificate is told so at once, by both clients."""
+"""Both clients report a wrong address or certificate promptly and with a specific message."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ OTHER_PROGRAM = "another program is listening there"
 
 @pytest.fixture(scope="module")
 def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Those of the cluster, and in others/ those of another."""
+    """Return a directory with the cluster's certificates, and those of another cluster in
+    others/.
+    """
     folder = tmp_path_factory.mktemp("certs")
     authority.ensure(folder, authority.names_of([1]))
     authority.ensure(folder / "others", authority.names_of([1]))
@@ -34,14 +36,14 @@ def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 async def secure(certs: Path) -> AsyncIterator[str]:
-    """The address of a server with TLS."""
+    """Yield the address of a server that uses TLS."""
     async with serving(FakeStore(), Credentials(certs, "node-1")) as store:
         yield store.address
 
 
 @pytest.fixture
 def metrics() -> Any:
-    """The address of a server of HTTP/1, as that of /metrics is."""
+    """Yield the address of an HTTP/1 server, like the one that serves /metrics."""
     with ThreadingHTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         yield f"127.0.0.1:{server.server_port}"
@@ -49,7 +51,7 @@ def metrics() -> Any:
 
 
 async def refusals(target: str, **options: Any) -> list[str]:
-    """What each client says of a call."""
+    """Make a call with each client, direct and routed, and return the error messages."""
 
     def blocking() -> None:
         with Client(target, deadline_s=DEADLINE_S, **options) as mail:
@@ -71,21 +73,21 @@ async def refusals(target: str, **options: Any) -> list[str]:
 
 
 async def test_certificates_of_another_cluster(certs: Path, secure: str) -> None:
-    """They are told to be that."""
+    """The error says that the server belongs to a different cluster than the certificates."""
     for told in await refusals(secure, certs=certs / "others"):
         assert told == f"{secure} belongs to a different cluster than your certificates"
 
 
 async def test_the_port_of_another_program(certs: Path, metrics: str) -> None:
-    """It is named, also where the program waits for the rest of what it takes for a request."""
+    """The error says that another program is listening, even if that program never responds."""
     for told in await refusals(metrics, certs=certs):
         assert told == f"no mailraft server responds with TLS at {metrics}: {OTHER_PROGRAM}"
     for told in await refusals(metrics, insecure=True):
         assert told.endswith(f"without TLS at {metrics}: {OTHER_PROGRAM}")
 
 
-async def test_tls_and_plain_text(certs: Path, secure: str) -> None:
-    """Who speaks the one to the other is told so."""
+async def test_a_tls_mismatch_is_reported(certs: Path, secure: str) -> None:
+    """If only one side uses TLS, the error says whether the server requires TLS or lacks it."""
     for told in await refusals(secure, insecure=True):
         assert told.endswith(f"without TLS at {secure}: the server there requires TLS")
     async with serving(FakeStore()) as plain:
@@ -93,8 +95,8 @@ async def test_tls_and_plain_text(certs: Path, secure: str) -> None:
             assert told.endswith(f"with TLS at {plain.address}: the server there does not use TLS")
 
 
-async def test_a_server_that_starts_is_waited_for() -> None:
-    """Nobody listens there yet: that may pass."""
+async def test_a_starting_server_is_waited_for() -> None:
+    """A refused connection is retried, because the server may still be starting."""
     async with serving(FakeStore()) as before:
         address = before.address
     async with AsyncClient(address, insecure=True, deadline_s=DEADLINE_S) as mail:
