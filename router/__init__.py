@@ -1,3 +1,3 @@
 """The routing of requests to nodes, which the router process and both clients share."""
 
-import mailraft.wire  # noqa: F401 (installs the import names of earlier releases)
+import mailraft.wire  # noqa: F401 (This installs the import names of earlier releases.)

@@ -306,7 +306,7 @@ class Lane(Generic[Item, Result]):
         except asyncio.CancelledError:
             self._fail(batch, errors.CommitUnknownError("the call was cancelled"))
             raise
-        except Exception as error:  # noqa: BLE001 - a bug of ours must not leave callers waiting
+        except Exception as error:  # noqa: BLE001 - a bug must not leave callers waiting
             self._fail(batch, errors.InternalError(f"{type(error).__name__}: {error}"))
         finally:
             self._let_by(asyncio.current_task())

@@ -257,12 +257,12 @@ async def test_corrupted_bytes_are_never_returned(mail: AsyncClient, store: Fake
 async def test_a_call_ends_with_its_deadline(mail: AsyncClient, store: FakeStore) -> None:
     """deadline_s limits a call including all its retries, even if the server does not respond."""
     store.delay_s = 30
-    began = asyncio.get_running_loop().time()
     with pytest.raises(errors.MailraftError):
         await mail.get_account("alice", deadline_s=0.3)
     with pytest.raises(errors.MailraftError):
         await mail.deliver(MAIL, to=["alice"], deadline_s=0.3)
-    assert asyncio.get_running_loop().time() - began < 3
+    assert not store.asked("GetAccount")  # The server has not finished either call.
+    assert not store.asked("deliver")
 
 
 async def test_a_cancelled_call_leaves_nothing_running(mail: AsyncClient, store: FakeStore) -> None:
@@ -291,7 +291,7 @@ async def test_another_target_is_tried_when_one_is_down(store: FakeStore) -> Non
 
 
 async def test_locate_finds_the_shard_of_an_account(mail: AsyncClient) -> None:
-    """locate returns the account's slot and the same shard that cluster_map lists."""
+    """The locate method returns the account's slot and the same shard that cluster_map lists."""
     found = await mail.locate("alice")
     assert found.slot == slots.slot_of("alice")
     assert found.shard.id == (await mail.cluster_map()).shards[0].id
@@ -311,7 +311,7 @@ async def test_first_calls_share_a_connection(store: FakeStore, direct: bool) ->
 
 
 async def test_close_is_idempotent(store: FakeStore) -> None:
-    """close can be called twice, even before the first call, and a closed client rejects calls."""
+    """A client can be closed twice, even before its first call, and then rejects calls."""
     client = AsyncClient(store.address, insecure=True)
     await client.close()
     await client.close()
@@ -320,7 +320,7 @@ async def test_close_is_idempotent(store: FakeStore) -> None:
 
 
 async def test_close_cancels_running_calls(store: FakeStore) -> None:
-    """close ends running calls with an error instead of waiting for them."""
+    """Closing ends running calls with an error instead of waiting for them."""
     for direct in (True, False):
         client = AsyncClient(store.address, insecure=True, direct=direct)
         await client.capabilities()

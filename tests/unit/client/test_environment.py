@@ -20,30 +20,29 @@ import gevent.monkey
 gevent.monkey.patch_all()
 import grpc.experimental.gevent
 grpc.experimental.gevent.init_gevent()
-import sys, time, gevent
+import sys, gevent
 from mailraft.client import Client, Consistency
 
 def read(_=0, consistency=Consistency.LOCAL):
     return mail.get_message("alice", "M1", consistency=consistency, deadline_s=8)
 
 with Client(sys.argv[1:], insecure=True) as mail:
-    for _ in range(8):  # until it is known how long they take
+    for _ in range(8):  # These reads collect latency samples for hedging.
         gevent.joinall([gevent.spawn(read) for _ in range(10)], raise_error=True)
     print("ready", flush=True)
     sys.stdin.readline()
-    began_s = time.monotonic()
     many = [gevent.spawn(read) for _ in range(20)]
     many += [gevent.spawn(read, consistency=Consistency.LINEARIZABLE) for _ in range(5)]
     many += [gevent.spawn(mail.deliver, b"Subject: hello", ["alice"]) for _ in range(5)]
     gevent.joinall(many, raise_error=True)
-    print("took", time.monotonic() - began_s)
+    print("done")
 """
 
 FORK = """
 import os, sys
 from mailraft.client import Client
 
-mail = Client(sys.argv[1], insecure=True)  # as a module of a web application does it
+mail = Client(sys.argv[1], insecure=True)  # Web applications do this at import time.
 workers = []
 for number in range(3):
     worker = os.fork()
@@ -61,7 +60,7 @@ CTRL_C = """
 import sys
 from mailraft.client import Client
 
-with Client(sys.argv[1:], insecure=True) as mail:
+with Client(sys.argv[1:], insecure=True, deadline_s=60) as mail:
     mail.get_message("alice", "M1")
     print("ready", flush=True)
     sys.stdin.readline()
@@ -104,10 +103,11 @@ async def test_greenlets_wait_concurrently() -> None:
         for name, delay_s in (("GetMessage", 0.6), ("DeliverMessages", 0.6)):
             delay(cluster.nodes[1], name, delay_s)
         delay(cluster.nodes[2], "GetMessage", 30)
+        cluster.nodes[1].most_in_flight = 0
         await go_on(process)
-        took_s = float((await line(process)).removeprefix("took "))
+        assert await line(process) == "done"
         assert await process.wait() == 0
-        assert took_s < 5  # of 6 s for the leader's calls alone, one after the other
+        assert cluster.nodes[1].most_in_flight > 1
         assert cluster.total("GetClusterMap") > 1, "the slow leader was not probed"
 
 
@@ -135,11 +135,9 @@ async def test_ctrl_c_ends_a_call(call: str) -> None:
         assert await line(process) == "ready"
         for node in cluster.nodes.values():
             for name in ("GetMessage", "DeliverMessages"):
-                delay(node, name, 30)
+                delay(node, name, 2 * ENDS_S)  # Only the signal can end the call in time.
         await go_on(process)
         await asyncio.sleep(0.7)
-        began_s = asyncio.get_running_loop().time()
         process.send_signal(signal.SIGINT)
         assert await line(process) == "stopped"
         assert await process.wait() == 0
-        assert asyncio.get_running_loop().time() - began_s < 3

@@ -316,7 +316,7 @@ async def test_the_blocking_client_watches_accounts() -> None:
         first, second = await asyncio.to_thread(scenario)
         assert (first.change.subscribed, second.change.subscribed) == (True, False)
         async with asyncio.timeout(10):
-            while node.shard_of(ALICE).replica._listeners:  # noqa: ASYNC110 - nothing tells
+            while node.shard_of(ALICE).replica._listeners:  # noqa: ASYNC110 - no event exists
                 await asyncio.sleep(0.01)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -17,8 +16,8 @@ from mailraft.client import AsyncClient, Client, errors
 from mailraft.cluster.ops.certs import authority
 from mailraft.wire.credentials import Credentials
 
-DEADLINE_S = 30.0
-SOON_S = 10.0
+# A client that retried until this deadline would exceed the timeout of the test.
+DEADLINE_S = 3_600.0
 
 OTHER_PROGRAM = "another program is listening there"
 
@@ -60,7 +59,6 @@ async def refusals(target: str, **options: Any) -> list[str]:
     told = []
     for direct in (True, False):
         options["direct"] = direct
-        began_s = time.monotonic()
         async with AsyncClient(target, deadline_s=DEADLINE_S, **options) as mail:
             with pytest.raises(errors.UnavailableError) as refused:
                 await mail.get_account("alice")
@@ -68,7 +66,6 @@ async def refusals(target: str, **options: Any) -> list[str]:
         with pytest.raises(errors.UnavailableError) as refused:
             await asyncio.to_thread(blocking)
         told.append(refused.value.message)
-        assert time.monotonic() - began_s < SOON_S
     return told
 
 

@@ -362,7 +362,10 @@ async def test_an_unmet_ack_level_is_reported_before_each_deadline() -> None:
     async with fake_cluster(nodes=1, shards=1) as cluster, dispatching(cluster) as dispatcher:
         node = cluster.nodes[1]
 
+        batch_sizes: list[int] = []
+
         async def replica_is_away(request: Any) -> Any:
+            batch_sizes.append(len(getattr(request, "items", None) or request.deliveries))
             # The last recorded deadline is that of this call.
             await asyncio.sleep(node.deadlines_s[-1] * 0.7)
             served = common_pb2.Served(level_met=common_pb2.LEVEL_MET_NO)
@@ -382,22 +385,21 @@ async def test_an_unmet_ack_level_is_reported_before_each_deadline() -> None:
         for name in ("DeliverMessages", "Execute", "ModifyKeywords"):
             node.hooks[name] = replica_is_away
         options = common_pb2.WriteOptions(ack=common_pb2.ACK_LEVEL_ALL)
-        now = asyncio.get_running_loop().time
 
-        async def deliver(number: int, seconds: float) -> tuple[common_pb2.Served, float]:
-            began_s, mail = now(), delivery_to(f"user{number}")
-            result = await dispatcher.deliver(mail, options, soon(seconds))
-            return result.recipients[0].served, (now() - began_s) / seconds
+        async def deliver(number: int, seconds: float) -> common_pb2.Served:
+            result = await dispatcher.deliver(delivery_to(f"user{number}"), options, soon(seconds))
+            return result.recipients[0].served
 
-        async def change(seconds: float) -> tuple[common_pb2.Served, float]:
-            began_s = now()
+        async def change(seconds: float) -> common_pb2.Served:
             response: Any = await _change(dispatcher, ids=["M1"], ack=options.ack, seconds=seconds)
-            return response.served, (now() - began_s) / seconds
+            served: common_pb2.Served = response.served
+            return served
 
         times_s = [4.0] * 6 + [1.0, 1.0] + [2.0] * 4
         told = await asyncio.gather(*map(deliver, range(12), times_s), *map(change, times_s))
-        assert [served.level_met for served, _ in told] == [common_pb2.LEVEL_MET_NO] * 24
-        assert all(0.5 < share <= 1 for _, share in told)
+        # A late response would be an error, and each of the three timeouts has its own batch.
+        assert [served.level_met for served in told] == [common_pb2.LEVEL_MET_NO] * 24
+        assert sorted(batch_sizes) == [2, 2, 4, 4, 6, 6]
         assert node.calls == {"DeliverMessages": 3, "Execute": 3}
 
 
@@ -436,13 +438,13 @@ async def test_a_degraded_shard_does_not_delay_other_shards() -> None:
 
         cluster.nodes[1].hooks["DeliverMessages"] = hang
         hanging = [
-            asyncio.create_task(dispatcher.deliver(delivery_to(stuck), None, soon(4)))
+            asyncio.create_task(dispatcher.deliver(delivery_to(stuck), None, soon(50)))
             for _ in range(8)
         ]
         await asyncio.sleep(1.7)
-        started = asyncio.get_running_loop().time()
-        await dispatcher.deliver(delivery_to(fine))
-        assert asyncio.get_running_loop().time() - started < 0.3
+        result = await dispatcher.deliver(delivery_to(fine))
+        assert result.recipients[0].message_id
+        assert not any(task.done() for task in hanging)
         for task in hanging:
             task.cancel()
         await asyncio.gather(*hanging, return_exceptions=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import time
 import uuid
 from typing import Any
 
@@ -111,11 +110,9 @@ async def test_no_leader_until_the_deadline_is_reported_as_no_leader() -> None:
     async with fake_cluster() as cluster, dispatching(cluster) as dispatcher:
         account = cluster.account_in(0)
         cluster.leaders[0] = 0
-        started = time.monotonic()
         result = await dispatcher.deliver(delivery_to(account), None, soon(0.5))
         assert result.recipients[0].reason == error_pb2.ERROR_REASON_NO_LEADER
         assert result.recipients[0].code == 14
-        assert time.monotonic() - started < 1.0
 
 
 async def test_a_dead_node_does_not_use_up_the_deadline() -> None:
@@ -124,10 +121,9 @@ async def test_a_dead_node_does_not_use_up_the_deadline() -> None:
         account = cluster.account_in(0)
         await cluster.leader_of(account).stop()
         cluster.elect(0, 3)
-        started = time.monotonic()
         result = await dispatcher.deliver(delivery_to(account), None, soon(5))
         assert result.recipients[0].message_id
-        assert time.monotonic() - started < 1.0
+        assert not dispatcher.nodes.balancer.retries.reasons.keys() & {"NO_ANSWER", "LOST"}
 
 
 async def silent(_: Any) -> None:
@@ -145,12 +141,11 @@ async def test_a_silent_node_costs_one_attempt() -> None:
         cluster.elect(0, 3)
         for node in cluster.nodes.values():
             node.hooks["GetClusterMap"] = silent  # No node reveals the new leader.
-        started = time.monotonic()
         result = await dispatcher.deliver(delivery_to(account), None, soon(8))
         assert result.recipients[0].message_id
-        took_s, longest_s = time.monotonic() - started, LONG_TRY_TIMEOUT_S
-        assert longest_s - 0.1 < took_s < longest_s + 1.0
-        assert all(deadline_s < longest_s + 0.1 for deadline_s in cluster.nodes[1].deadlines_s)
+        assert dispatcher.nodes.balancer.retries.reasons["NO_ANSWER"] == 1
+        [timeout_s] = cluster.nodes[1].deadlines_s
+        assert timeout_s < LONG_TRY_TIMEOUT_S + 0.1
 
 
 async def test_a_slow_cluster_executes_each_request_once() -> None:
@@ -178,11 +173,13 @@ async def test_a_silent_leader_is_abandoned_once_another_is_known() -> None:
         began = [
             asyncio.create_task(call)
             for call in (
-                dispatcher.deliver(delivery_to(account), None, soon(8)),
+                dispatcher.deliver(delivery_to(account), None, soon(60)),
                 dispatcher.unary(
-                    method("CreateMailbox"), create_mailbox(account, uuid.uuid4().bytes), soon(8)
+                    method("CreateMailbox"), create_mailbox(account, uuid.uuid4().bytes), soon(60)
                 ),
-                dispatcher.unary(method("GetMessage"), get_message(account, LINEARIZABLE), soon(8)),
+                dispatcher.unary(
+                    method("GetMessage"), get_message(account, LINEARIZABLE), soon(60)
+                ),
             )
         ]
         _, waiting = await asyncio.wait(began, timeout=SILENT_S + 0.1)
@@ -190,9 +187,8 @@ async def test_a_silent_leader_is_abandoned_once_another_is_known() -> None:
         asked = cluster.total("GetClusterMap")
         assert 2 <= asked <= 4, "the calls did not share one probe"
         cluster.elect(0, 3)
-        started = time.monotonic()
-        await asyncio.wait_for(asyncio.gather(*began), 4)
-        assert time.monotonic() - started < TRY_TIMEOUT_S - SILENT_S - 0.1
+        async with asyncio.timeout(20):  # The attempts themselves would time out after 30 s.
+            await asyncio.gather(*began)
         assert cluster.nodes[2].calls["DeliverMessages"] == 0, (
             "the probe did not supply the new leader"
         )

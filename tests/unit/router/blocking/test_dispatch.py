@@ -16,10 +16,8 @@ from tests.unit.router.aio.test_hedging import FAST_S, KIND, delay, experienced,
 from tests.unit.router.fakes import FakeCluster, delivery_to, fake_cluster
 
 from mailraft.router.blocking.dispatch import BlockingDispatcher
-from mailraft.router.core.call import SILENT_S
 from mailraft.router.core.failures import LostError
 from mailraft.router.core.methods import method_of
-from mailraft.router.core.retries import TRY_TIMEOUT_S
 from mailraft.v1 import blob_pb2, common_pb2, error_pb2, mailbox_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
@@ -62,26 +60,27 @@ async def test_a_silent_leader_is_abandoned_once_another_is_known(kind: str) -> 
 
         def ask(dispatcher: BlockingDispatcher) -> None:
             if kind == "mutation":
-                call(dispatcher, create_mailbox(account), 8.0)
+                call(dispatcher, create_mailbox(account), 60.0)
             elif kind == "delivery":
                 dispatcher.deliver(
-                    delivery_to(account), common_pb2.WriteOptions(), time.monotonic() + 8.0
+                    delivery_to(account), common_pb2.WriteOptions(), time.monotonic() + 60.0
                 )
             else:
-                call(dispatcher, read(account, common_pb2.CONSISTENCY_LINEARIZABLE), 8.0)
+                call(dispatcher, read(account, common_pb2.CONSISTENCY_LINEARIZABLE), 60.0)
 
-        def work(dispatcher: BlockingDispatcher) -> float:
+        def work(dispatcher: BlockingDispatcher) -> None:
             assert dispatcher.nodes.balancer.table.epoch == 1  # This map predates the election.
-            began_s = time.monotonic()
             ask(dispatcher)
-            return time.monotonic() - began_s
 
         cluster_map = cluster.map()
         cluster.elect(0, 3)
         newer, told = cluster.map(), iter([cluster_map])
         cluster.map = lambda **_: next(told, newer)  # type: ignore[method-assign]
-        took_s = await blocking(cluster, work)
-        assert SILENT_S <= took_s < TRY_TIMEOUT_S - 0.1
+        await blocking(cluster, work)
+        # The old leader would have responded after 30 s, so only a probe leads to the new one.
+        name = {"mutation": "CreateMailbox", "delivery": "DeliverMessages", "read": "GetMessage"}
+        assert [node.calls[name[kind]] for node in cluster.nodes.values()] == [1, 0, 1]
+        assert cluster.total("GetClusterMap") >= 3
 
 
 async def test_a_leader_that_is_only_slow_is_waited_for() -> None:
@@ -113,15 +112,14 @@ async def test_a_slow_replica_is_not_waited_for() -> None:
         account = cluster.account_in(0)
         delay(cluster.nodes[2], "GetMessage", 30)
 
-        def work(dispatcher: BlockingDispatcher) -> float:
-            hedger, began_s = experienced(dispatcher.nodes.balancer.hedging, KIND), time.monotonic()
+        def work(dispatcher: BlockingDispatcher) -> None:
+            hedger = experienced(dispatcher.nodes.balancer.hedging, KIND)
             for _ in range(40):
                 call(dispatcher, read(account, LOCAL), 8.0)
             assert hedger.won >= cluster.nodes[2].calls["GetMessage"]
             assert 1 <= cluster.nodes[2].calls["GetMessage"] <= 10
-            return time.monotonic() - began_s
 
-        assert await blocking(cluster, work) < 20  # of 30 s for one read
+        await blocking(cluster, work)
 
 
 async def test_a_hedged_read_is_retried_if_both_replicas_fail() -> None:
@@ -243,3 +241,26 @@ async def test_each_stream_attempt_gets_the_remaining_deadline() -> None:
         assert len(seen_s) == 3
         most_s = (1.4, 1.7, 2.0)
         assert all(seen <= most + 0.02 for seen, most in zip(seen_s, most_s, strict=True))
+
+
+async def test_concurrent_refreshes_share_one_query_with_the_known_epoch() -> None:
+    """Threads that refresh the map together cause one query, which names the known epoch."""
+    known_epochs: list[int] = []
+
+    async def record(request: Any) -> None:
+        known_epochs.append(request.known_epoch)
+
+    async with fake_cluster() as cluster:
+        for node in cluster.nodes.values():
+            node.hooks["GetClusterMap"] = record
+
+        def work(dispatcher: BlockingDispatcher) -> int:
+            balancer = dispatcher.nodes.balancer
+            balancer.now = lambda: 0.0  # The minimum interval between refreshes never passes.
+            cluster.epoch = 7
+            with ThreadPoolExecutor(4) as threads:
+                list(threads.map(dispatcher.nodes.refresh_map, [3.0] * 4))
+            return balancer.table.epoch
+
+        assert await blocking(cluster, work) == 7
+        assert known_epochs == [0, 1]
