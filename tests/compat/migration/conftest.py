@@ -1,4 +1,4 @@
-"""`make moving`: real mail through real programs. Needs root, Dovecot, mutt and mbsync."""
+"""Fixtures for migrations with real mail software. They need root, Dovecot, mutt and mbsync."""
 
 import tempfile
 from collections.abc import AsyncIterator, Iterator
@@ -11,7 +11,7 @@ from tests.compat.migration.store import Store
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """One that Dovecot's users can enter."""
+    """Create a temporary directory that Dovecot's unprivileged users can enter."""
     with tempfile.TemporaryDirectory(prefix="mailraft-moving-") as name:
         Path(name).chmod(0o711)
         yield Path(name)
@@ -19,7 +19,7 @@ def folder() -> Iterator[Path]:
 
 @pytest.fixture
 async def store(folder: Path, request: pytest.FixtureRequest) -> AsyncIterator[Store]:
-    """So many nodes as the module says, and a router."""
+    """Run a cluster with a router and as many nodes as the test module's NODES specifies."""
     nodes = request.module.NODES
     async with local_cluster(nodes, nodes) as cluster, cluster.client(deadline_s=60) as client:
         yield Store(cluster, client, folder)

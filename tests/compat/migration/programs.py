@@ -1,4 +1,4 @@
-"""Dovecot on loopback, and mutt: what they see of mail."""
+"""Runs Dovecot on loopback and mutt, and reports the mail that each of them sees."""
 
 import os
 import re
@@ -33,13 +33,13 @@ END = "=-=end-of-a-message=-="
 
 @dataclass
 class Dovecot:
-    """One that runs."""
+    """A running Dovecot instance that serves Maildirs over IMAPS."""
 
     port: int
     certificate: Path
 
     def login(self, user: str) -> IMAPClient:
-        """As a mail program."""
+        """Return an IMAP connection that is logged in as the user."""
         context = ssl.create_default_context(cafile=self.certificate)
         client = IMAPClient("127.0.0.1", self.port, ssl_context=context, timeout=120)
         client.socket().setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -47,7 +47,7 @@ class Dovecot:
         return client
 
     def mails(self, user: str) -> Mails:
-        """All that it serves."""
+        """Return all messages that Dovecot serves for a user."""
         found: Mails = {}
         with self.login(user) as client:
             for marks, _, name in client.list_folders():
@@ -65,7 +65,9 @@ class Dovecot:
 
 
 def as_served(mails: Mails) -> Mails:
-    """What IMAP makes of files: lines end with CRLF, and no byte is 0."""
+    """Return messages as an IMAP server sends them, with CRLF line endings and without NUL
+    bytes.
+    """
     return {
         key: each._replace(raw=re.sub(rb"\r?\n", b"\r\n", each.raw).replace(b"\0", b"\x80"))
         for key, each in mails.items()
@@ -73,7 +75,7 @@ def as_served(mails: Mails) -> Mails:
 
 
 def run(*command: object, folder: Path) -> None:
-    """To its end, with that folder for its home."""
+    """Run a command with the given working and home directory, and assert that it succeeds."""
     env = {"PATH": os.environ["PATH"], "HOME": str(folder), "TERM": "vt100", "LANG": "C.UTF-8"}
     done = subprocess.run(
         list(map(str, command)), cwd=folder, env=env, capture_output=True, timeout=300, check=False
@@ -83,7 +85,7 @@ def run(*command: object, folder: Path) -> None:
 
 @asynccontextmanager
 async def dovecot(mail: Path) -> AsyncIterator[Dovecot]:
-    """mail: has a Maildir for each user."""
+    """Run Dovecot on the directory `mail`, which contains one Maildir per user."""
     folder = make_folder(mail.with_suffix(".dovecot"))
     run("chown", "-R", "mail:mail", mail, folder=folder)
     run(*CERTIFICATE.split(), folder=folder)
@@ -105,7 +107,7 @@ async def dovecot(mail: Path) -> AsyncIterator[Dovecot]:
 
 
 def mutt(box: Path, patterns: list[str], folder: Path) -> list[list[bytes]]:
-    """For each pattern the messages that mutt finds by it in a mailbox."""
+    """Return, for each mutt pattern, the messages in a mailbox that match it."""
     keys = "".join(
         f"<untag-pattern>~A<enter><tag-pattern>{pattern}<enter>"
         f"<tag-prefix-cond><pipe-message>cat >piped{number}<enter><end-cond>"

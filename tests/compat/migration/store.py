@@ -1,4 +1,4 @@
-"""A cluster as its commands and its client show it, and the mail that goes through it."""
+"""Helpers that run commands against a cluster, read its mail and compare messages."""
 
 import asyncio
 import json
@@ -16,29 +16,29 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.v1 import message_pb2
 
 CORPUS = Path(os.environ.get("MAILRAFT_MOVING_CORPUS") or default_path())
-FETCHES = 32  # at the same time
+FETCHES = 32  # The number of concurrent fetches.
 
 
 class Mail(NamedTuple):
-    """What is compared of a message."""
+    """The attributes of a message that a migration must preserve."""
 
     raw: bytes
     received_s: int
     flags: frozenset[str]
 
 
-Mails = dict[tuple[str, int, int], Mail]  # by folder, UIDVALIDITY and UID
+Mails = dict[tuple[str, int, int], Mail]  # Keyed by folder, UIDVALIDITY and UID.
 
 
 def corpus(count: int = 0) -> list[bytes]:
-    """So many messages, or each once, with a number in the first line."""
+    """Return `count` corpus messages, or all of them if it is 0, each with an X-Number field."""
     raws = [each.raw for each in Corpus(CORPUS)]
     chosen = islice(cycle(raws), count or len(raws))
     return [b"X-Number: %d\n%b" % each for each in enumerate(chosen)]
 
 
 def compare(what: str, found: dict[Any, Mail], wanted: dict[Any, Mail]) -> None:
-    """Message by message."""
+    """Assert that two sets of messages are equal, and print the first differences."""
     wrong = [key for key in sorted(found.keys() | wanted) if found.get(key) != wanted.get(key)]
     print(f"{what}: {len(wanted)} messages, {len(wrong)} differences")
     for key in wrong[:5]:
@@ -52,14 +52,16 @@ def compare(what: str, found: dict[Any, Mail], wanted: dict[Any, Mail]) -> None:
 
 @dataclass
 class Store:
-    """folder: where commands run."""
+    """A test cluster with its client, and the directory in which commands are run."""
 
     cluster: LocalCluster
     client: AsyncClient
     folder: Path
 
     async def run(self, *arguments: object) -> dict[str, Any]:
-        """`mailraft mail ...`, which must end well."""
+        """Run `mailraft mail` with the given arguments, assert success, and return its JSON
+        output.
+        """
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", "-m", "mailraft.cluster.cli", "mail", *map(str, arguments)),
             *("--server", self.cluster.router_address, "--certs", str(self.cluster.certs_folder)),
@@ -74,7 +76,7 @@ class Store:
         return told
 
     async def mails(self, account: str) -> Mails:
-        """All that it has."""
+        """Return all messages of an account."""
         found: Mails = {}
         paths = split_paths(await self.client.list_mailboxes(account))
 

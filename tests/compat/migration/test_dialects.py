@@ -1,4 +1,4 @@
-"""The corpus as each program writes it, and as people save it again: the same mail comes."""
+"""The corpus is imported identically from every file format and encoding of other mail software."""
 
 import codecs
 import gzip
@@ -22,14 +22,18 @@ PINE = (
     b"From MAILER-DAEMON Wed Jul  4 08:30:00 2007\nX-IMAP: 1183537800 0000000002\n"
     b"Subject: DON'T DELETE THIS MESSAGE -- FOLDER INTERNAL DATA\n\nIts own.\n\n"
 )
-# What a program replaces with its own when it files a message.
+# Mail software replaces these fields with its own when it stores a message.
 OWN_FIELDS = re.compile(
     rb"(?im)^(content-length|status|x-(status|keywords|imap|mozilla-[\w]+|gmail-labels)):.*\n"
 )
 
 
 class Mbox(NamedTuple):
-    """How a program writes one. quoted: lines that get a ">". fields: that it puts first."""
+    """The way in which one program writes an mbox file.
+
+    `quoted` matches the lines that get a ">". `fields` holds the header fields that the program
+    prepends.
+    """
 
     file: str = "Work.mbox"
     quoted: bytes = rb">*From "
@@ -37,12 +41,12 @@ class Mbox(NamedTuple):
     counted: bool = False
     line: str = "From a@example.org %a %b %e %H:%M:%S %Y"
     options: tuple[str, ...] = ()
-    text: Callable[[bytes], bytes] = bytes  # changes the messages too
+    text: Callable[[bytes], bytes] = bytes  # This conversion also changes the messages.
     saved: Callable[[bytes], bytes] = bytes
 
 
 def unicode(raw: bytes) -> bytes:
-    """What an editor has read."""
+    """Replace invalid UTF-8, as a text editor would."""
     return raw.decode("utf-8", "replace").encode()
 
 
@@ -69,7 +73,7 @@ MBOXES = {
 
 
 def emlx(raw: bytes, when_s: int) -> bytes:
-    """Of a message that was read."""
+    """Return the content of an .emlx file for a message that has been read."""
     return b"%d\n%b%b" % (len(raw), raw, plistlib.dumps({"date-received": when_s, "flags": 1}))
 
 
@@ -84,14 +88,14 @@ FILES: dict[str, tuple[str, Callable[[bytes, int], bytes]]] = {
 
 
 def write_mbox(folder: Path, how: Mbox) -> list[bytes]:
-    """Returns the messages that it holds."""
+    """Write the corpus as an mbox file, and return the messages that an import should find."""
     parts, held = [], []
     for when_s, each in enumerate(corpus(), FIRST_S):
         raw = how.text(
             how.fields + OWN_FIELDS.sub(b"", each).removesuffix(b"\n") + b"\n\nFrom me\n"
         )
         quoted = re.sub(rb"(?m)^(?=%b)" % how.quoted, b">", raw)
-        if how.quoted == b"From ":  # such a file cannot tell these two apart
+        if how.quoted == b"From ":  # mboxo cannot distinguish these two lines.
             raw = raw.replace(b"\n>From ", b"\nFrom ")
         text = re.split(rb"\n\r?\n", quoted, maxsplit=1)[1]
         length = b"Content-Length: %d\n" % len(text) if how.counted else b""
@@ -103,7 +107,10 @@ def write_mbox(folder: Path, how: Mbox) -> list[bytes]:
 
 
 async def check(store: Store, name: str, raws: list[bytes], *options: str) -> None:
-    """Imports the folder of that name. An .eml has no date and flags of its own."""
+    """Import the directory `name` and compare the result with the expected messages.
+
+    Dates and flags are not compared for .eml files, which have none.
+    """
     await store.run("import", name, name, "--create", *options)
     found = {(place, uid): it for (place, _, uid), it in (await store.mails(name)).items()}
     wanted = {("Work", at + 1): Mail(raw, FIRST_S + at, SEEN) for at, raw in enumerate(raws)}
@@ -113,14 +120,16 @@ async def check(store: Store, name: str, raws: list[bytes], *options: str) -> No
 
 
 @pytest.mark.parametrize("name", MBOXES)
-async def test_an_mbox(name: str, store: Store, folder: Path) -> None:
-    """Bytes, date, flags, folder and order."""
+async def test_mbox_formats(name: str, store: Store, folder: Path) -> None:
+    """An import preserves bytes, dates, flags, folder and order for each mbox format."""
     await check(store, name, write_mbox(folder / name, MBOXES[name]), *MBOXES[name].options)
 
 
 @pytest.mark.parametrize("name", FILES)
-async def test_a_file_for_each(name: str, store: Store, folder: Path) -> None:
-    """Bytes, date, flags, folder and order."""
+async def test_file_per_message_formats(name: str, store: Store, folder: Path) -> None:
+    """An import preserves bytes, dates, flags, folder and order for each file-per-message
+    format.
+    """
     (path, content), raws = FILES[name], corpus()
     for when_s, raw in enumerate(raws, FIRST_S):
         write(folder / name / path.format(when_s), content(raw, when_s))

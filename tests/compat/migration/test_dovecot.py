@@ -1,4 +1,4 @@
-"""From a Dovecot that is in use, and back to Dovecot and mutt."""
+"""Migrates from a Dovecot server that is in use, and exports back to Dovecot and mutt."""
 
 import asyncio
 import datetime as dt
@@ -60,7 +60,7 @@ SyncState *
 
 
 class People:
-    """Who get, read, move and delete mail."""
+    """Simulated users who receive, read, move and delete mail on the Dovecot server."""
 
     def __init__(self, server: Dovecot) -> None:
         self._server, self._random = server, random.Random(20)
@@ -95,9 +95,13 @@ class People:
                 client.uid_expunge(gone)
 
 
-async def test_moving_day(store: Store, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Three imports while people work and one at rest, over IMAP and from the Maildir: bytes,
-    dates, flags, folders and UIDs are the server's. So are those of an export that followed.
+async def test_migration_from_live_server(
+    store: Store, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Repeated imports from a live Dovecot preserve bytes, dates, flags, folders and UIDs.
+
+    Three imports run while users are active and one after they stop, both over IMAP and from the
+    Maildir. A repeated export has the same content.
     """
     old = make_folder(folder / "old")
     async with dovecot(old) as server:
@@ -146,12 +150,15 @@ async def test_moving_day(store: Store, folder: Path, monkeypatch: pytest.Monkey
 
 
 def number_of(raw: bytes) -> int:
-    """Which message of the corpus it is."""
+    """Return the number in the X-Number field of a corpus message."""
     return int(re.findall(rb"X-Number: (\d+)", raw)[0])
 
 
 async def through_mbsync(store: Store, server: Dovecot, served: Mails) -> None:
-    """It writes a field into each message, and keeps no keywords: the rest is compared."""
+    """Import mbsync's copy of an account, and compare it with the server.
+
+    Bytes and keywords are not compared, because mbsync adds a header field and drops keywords.
+    """
     near = make_folder(store.folder / "mbsync")
     settings = MBSYNC.format(port=server.port, certificate=server.certificate, near=near)
     (store.folder / ".mbsyncrc").write_text(f"FSync no\n\n{settings}")
@@ -170,7 +177,10 @@ async def through_mbsync(store: Store, server: Dovecot, served: Mails) -> None:
 
 
 def through_mutt(folder: Path, format_: str, user: str, stored: Mails) -> None:
-    """Folder, flags and text; in an mbox the year too. In a Maildir mutt goes by the header."""
+    """Check that mutt sees the right folder, flags and text of each exported message.
+
+    The received year is checked only for mbox, because mutt takes it from the header in a Maildir.
+    """
     is_mbox = format_ == "mbox"
     years = {str(year): f"~r {year}0101-{year}1231" for year in range(2001, 2021) if is_mbox}
     patterns = MUTT_FLAGS | years
@@ -191,8 +201,9 @@ def through_mutt(folder: Path, format_: str, user: str, stored: Mails) -> None:
 
 
 def text_of(raw: bytes) -> bytes:
-    """Without the fields of flags, and without what mutt changes when it pipes a broken header: it
-    adds a line end, and cuts a line at a byte 0.
+    """Return a message without its flag fields and without the bytes that mutt may change.
+
+    When mutt pipes a malformed header, it adds a line ending and truncates a line at a NUL byte.
     """
     text = re.sub(rb"(?im)^(x-former-)?((x-)?status|x-keywords|x-mozilla-\w+):.*|\0.*", b"", raw)
     return text[text.index(b"X-Number") :].translate(None, b"\r\n")

@@ -1,4 +1,4 @@
-"""Text as searches compare it."""
+"""The normalization of text for searching."""
 
 import unicodedata
 
@@ -29,15 +29,17 @@ from mailraft.mime.folding import FOLDED_MAX_CHARS, folded, folded_pieces
         ("", ""),
     ],
 )
-def test_what_is_the_same(text: str, plain: str) -> None:
-    """Composed or decomposed, as a Mac writes it."""
+def test_equivalent_spellings_fold_alike(text: str, plain: str) -> None:
+    """Case, accents and variant characters are normalized, in composed and in decomposed text."""
     for form in ("NFC", "NFD"):
         assert folded(unicodedata.normalize(form, text)) == plain
 
 
 @pytest.mark.parametrize("text", ["がぎ ｶﾞ", "हिन्दी की", "ภาษาไทย ที่นี่"])
-def test_marks_that_are_letters_stay(text: str) -> None:
-    """In kana and the scripts of India and Southeast Asia another mark is another word."""
+def test_significant_marks_are_kept(text: str) -> None:
+    """Marks in kana and in Indic and Southeast Asian scripts are kept, because they change the
+    word.
+    """
     composed = unicodedata.normalize("NFKC", text).replace(" ", "")
     assert folded(text).replace(" ", "") == composed
 
@@ -46,6 +48,6 @@ def test_marks_that_are_letters_stay(text: str) -> None:
     ("text", "plain"), [("word é \r\n\t ", "word e "), ("a ", "a "), ("x", "x"), ("会\n", "会")]
 )
 def test_a_long_text_is_folded_in_pieces(text: str, plain: str) -> None:
-    """None of it is lost, wherever it is cut, and blanks are one blank."""
+    """Folding a long text in pieces loses nothing and still collapses each run of whitespace."""
     times = 3 * FOLDED_MAX_CHARS // len(text)
     assert "".join(folded_pieces(text * times)) == plain * times

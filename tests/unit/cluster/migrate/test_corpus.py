@@ -34,16 +34,16 @@ def _found(path: Path) -> dict[str, bytes]:
     return {message.name: message.raw for message in Corpus(path)}
 
 
-def test_a_packed_folder(tmp_path: Path) -> None:
-    """Messages of all archives come as they are; whole mbox files in them are left out."""
+def test_directory_of_archives(tmp_path: Path) -> None:
+    """The .eml members of all archives are read unchanged, and mbox members are skipped."""
     _packed(tmp_path / "one.tar.zst", {**MESSAGES, "mbox/9.mbox": b"From x\n\n"})
     _packed(tmp_path / "two.tar.zst", {"c/4.eml": b"x"})
     assert _found(tmp_path) == {**MESSAGES, "c/4.eml": b"x"}
     assert _found(tmp_path / "two.tar.zst") == {"c/4.eml": b"x"}
 
 
-def test_a_tree_of_messages(tmp_path: Path) -> None:
-    """Every .eml at any depth, in a fixed order, and nothing else."""
+def test_directory_tree_of_eml_files(tmp_path: Path) -> None:
+    """A corpus contains exactly the .eml files at any depth, in a fixed order."""
     for name, content in {**MESSAGES, "a/readme.txt": b"no mail"}.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes(content)
@@ -51,8 +51,8 @@ def test_a_tree_of_messages(tmp_path: Path) -> None:
     assert [message.name for message in Corpus(tmp_path)] == list(MESSAGES)
 
 
-def test_a_maildir(tmp_path: Path) -> None:
-    """Messages in new and cur, of its folders too, and none in tmp."""
+def test_maildir(tmp_path: Path) -> None:
+    """A Maildir corpus has the messages in new and cur, including subfolders, but not in tmp."""
     for name, content in {
         "new/1.host": b"one",
         "cur/2.host:2,S": b"two",
@@ -73,8 +73,10 @@ MBOX = (
 )
 
 
-def test_an_mbox_file(tmp_path: Path) -> None:
-    """Separators and the empty line before them are taken off; quoting stays as found."""
+def test_mbox_file(tmp_path: Path) -> None:
+    """Reading an mbox corpus removes separators and the empty lines before them, but not
+    quoting.
+    """
     path = tmp_path / "saved"
     path.write_bytes(MBOX)
     assert list(_found(path).items()) == [
@@ -86,8 +88,8 @@ def test_an_mbox_file(tmp_path: Path) -> None:
     ]
 
 
-def test_an_mbox_file_of_python(tmp_path: Path) -> None:
-    """What the mailbox module writes is read as it was put in."""
+def test_mbox_written_by_python(tmp_path: Path) -> None:
+    """Messages that Python's mailbox module wrote to an mbox file are read back unchanged."""
     path = tmp_path / "box"
     with contextlib.closing(mailbox.mbox(path)) as box:
         for content in (b"Subject: a\n\nx\n", b"Subject: b\n\ny\n"):
@@ -95,8 +97,8 @@ def test_an_mbox_file_of_python(tmp_path: Path) -> None:
     assert list(_found(path).values()) == [b"Subject: a\n\nx\n", b"Subject: b\n\ny\n"]
 
 
-def test_no_mail(tmp_path: Path) -> None:
-    """A path without mail is refused with what was expected."""
+def test_path_without_mail_is_rejected(tmp_path: Path) -> None:
+    """A path without mail raises an error that names the supported formats."""
     with pytest.raises(CorpusError, match="there is no corpus at"):
         Corpus(tmp_path / "nothing")
     with pytest.raises(CorpusError) as caught:
@@ -108,15 +110,15 @@ def test_no_mail(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"not zstd at all", b""])
-def test_a_damaged_archive(tmp_path: Path, content: bytes) -> None:
-    """It is refused by name, and not taken as a short corpus."""
+def test_corrupt_archive_is_rejected(tmp_path: Path, content: bytes) -> None:
+    """A corrupt archive raises an error instead of being read as an empty corpus."""
     (tmp_path / "x.tar.zst").write_bytes(content)
     with pytest.raises(CorpusError, match="cannot read the corpus"):
         _found(tmp_path)
 
 
-def test_an_archive_that_ends_early(tmp_path: Path) -> None:
-    """Half an archive is damage."""
+def test_truncated_archive_is_rejected(tmp_path: Path) -> None:
+    """A truncated archive raises an error instead of being read as a shorter corpus."""
     _packed(tmp_path / "x.tar.zst", {"a.eml": bytes(range(256)) * 4000})
     whole = (tmp_path / "x.tar.zst").read_bytes()
     (tmp_path / "x.tar.zst").write_bytes(whole[: len(whole) // 2])
@@ -124,8 +126,8 @@ def test_an_archive_that_ends_early(tmp_path: Path) -> None:
         _found(tmp_path)
 
 
-def test_what_the_store_cannot_take_is_counted(tmp_path: Path) -> None:
-    """Empty and too large messages are left out by name; the rest is repeated as asked."""
+def test_demo_plan_skips_undeliverable_messages(tmp_path: Path) -> None:
+    """The demo lists empty and oversized messages as skipped, and repeats the others as needed."""
     sizes = {"ok": 3, "empty": 0, "limit": MESSAGE_MAX_BYTES, "large": MESSAGE_MAX_BYTES + 1}
     for name, size in sizes.items():
         (tmp_path / f"{name}.eml").write_bytes(b"x" * size)
@@ -135,15 +137,15 @@ def test_what_the_store_cannot_take_is_counted(tmp_path: Path) -> None:
     assert [message.name for message in plan] == ["limit.eml", "ok.eml"] * 3
 
 
-def test_nothing_that_can_be_delivered(tmp_path: Path) -> None:
-    """A corpus of empty messages is no corpus."""
+def test_demo_plan_rejects_corpus_of_empty_messages(tmp_path: Path) -> None:
+    """The demo rejects a corpus that contains only empty messages."""
     (tmp_path / "empty.eml").write_bytes(b"")
     with pytest.raises(CorpusError, match="no message"):
         Plan.of(Corpus(tmp_path), 1)
 
 
-def test_the_messages_of_the_repository() -> None:
-    """They are many kinds: line ends, NUL, bytes that are no UTF-8, nothing before the body."""
+def test_sample_messages_are_varied() -> None:
+    """The bundled messages include both line endings, NUL, 8-bit bytes and overlong lines."""
     raw = [message.raw for message in Corpus(corpus.default_path())]
     assert len(raw) >= 24
     assert len(set(raw)) == len(raw)

@@ -1,4 +1,4 @@
-"""Exports that other programs open, and that follow their account."""
+"""Exports can be opened by other mail software, and later runs keep them in sync."""
 
 import asyncio
 import contextlib
@@ -27,18 +27,18 @@ WHEN = dt.datetime(2010, 3, 2, 10, 11, 12, tzinfo=dt.UTC)
 
 
 def mail_of(name: str) -> bytes:
-    """A message that can be told from others."""
+    """Return a message whose subject is `name`."""
     return f"From: ann@example.org\r\nSubject: {name}\r\n\r\nFrom me\r\n".encode()
 
 
 def new(name: str, *keywords: str, deleted: bool = False) -> NewMessage:
-    """The same, with flags."""
+    """Return a message to append, with the subject `name` and the given flags."""
     return NewMessage(mail_of(name), keywords, WHEN, deleted)
 
 
 @asynccontextmanager
 async def store() -> AsyncIterator[tuple[AsyncClient, FakeNode]]:
-    """With the account ALICE."""
+    """Run a node with the account ALICE, and yield a client and the node."""
     async with running() as (node, _):
         node.time_ms = time.time_ns() // 1_000_000
         async with AsyncClient(f"127.0.0.1:{node.port}", insecure=True, direct=False) as client:
@@ -49,18 +49,18 @@ async def store() -> AsyncIterator[tuple[AsyncClient, FakeNode]]:
 async def export(
     client: AsyncClient, folder: Path, format_: Format, account: str = ALICE, mailbox: str = ""
 ) -> Report:
-    """One run of `mailraft mail export`."""
+    """Run the equivalent of `mailraft mail export` once."""
     return await Exporter(client, account, open_target(folder, format_), mailbox).run()
 
 
 def messages_in(path: Path) -> list[tuple[bytes, mailbox.mboxMessage]]:
-    """As Python's own reader sees an mbox."""
+    """Read an mbox file with Python's mailbox module, and return raw and parsed messages."""
     with contextlib.closing(mailbox.mbox(path, create=False)) as box:
         return [(box.get_bytes(key).replace(b">From", b"From"), box[key]) for key in box.iterkeys()]
 
 
 def tree(folder: Path) -> dict[str, object]:
-    """All files with what is in them; of the index its lines, which may be in any order."""
+    """Return the content of all files below a directory, with the index as sorted lines."""
     found: dict[str, object] = {}
     for path in folder.rglob("*"):
         name = path.relative_to(folder).as_posix()
@@ -74,10 +74,8 @@ def tree(folder: Path) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("format_", list(Format))
-async def test_an_export_follows_its_account(format_: Format, tmp_path: Path) -> None:
-    """Continued after flags, moves, expunges, and mailboxes that were renamed, deleted and made, it
-    is what a new one is.
-    """
+async def test_repeated_export_equals_fresh_export(format_: Format, tmp_path: Path) -> None:
+    """After messages and mailboxes have changed, a repeated export equals a fresh one."""
     async with store() as (client, _):
         work = (await client.create_mailbox(ALICE, "Work")).id
         below = (await client.create_mailbox(ALICE, "Below", parent_id=work)).id
@@ -108,9 +106,10 @@ async def test_an_export_follows_its_account(format_: Format, tmp_path: Path) ->
         assert tree(tmp_path / "out") == before
 
 
-async def test_a_maildir_for_dovecot_and_mutt(tmp_path: Path) -> None:
-    """Maildir++ with names in modified UTF-7, flags, keywords, dates, UIDs and subscriptions. Empty
-    mailboxes come too.
+async def test_maildir_export_for_dovecot_and_mutt(tmp_path: Path) -> None:
+    """A Maildir++ export has encoded names, flags, keywords, dates, UIDs and subscriptions.
+
+    Empty mailboxes are exported too.
     """
     async with store() as (client, _):
         work = await client.create_mailbox(ALICE, "Work")
@@ -144,10 +143,12 @@ async def test_a_maildir_for_dovecot_and_mutt(tmp_path: Path) -> None:
         (Format.THUNDERBIRD, ["Empty", "INBOX", "Work", "Work.sbd/Zürich v1.2%2F3"]),
     ],
 )
-async def test_mboxes_for_mutt_and_thunderbird(
+async def test_mbox_export_for_mutt_and_thunderbird(
     format_: Format, names: list[str], tmp_path: Path
 ) -> None:
-    """Flags are in the lines that they read, and dates in the separators."""
+    """An mbox export has flags in the fields that mutt and Thunderbird read, and dated
+    separators.
+    """
     async with store() as (client, _):
         work = await client.create_mailbox(ALICE, "Work")
         await client.create_mailbox(ALICE, "Empty")
@@ -167,10 +168,8 @@ async def test_mboxes_for_mutt_and_thunderbird(
     assert three.get_flags() == "OAD"
 
 
-async def test_other_peoples_mail_is_not_mixed_in(tmp_path: Path) -> None:
-    """A folder has the mail of one account in one format. One that was deleted and made again is
-    another account.
-    """
+async def test_directory_holds_one_account_in_one_format(tmp_path: Path) -> None:
+    """An export directory rejects another format, another account and a recreated account."""
     async with store() as (client, node):
         await client.create_account(BOB)
         for account in (ALICE, BOB):
@@ -192,9 +191,10 @@ async def test_other_peoples_mail_is_not_mixed_in(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("format_", [Format.MBOX, Format.MAILDIR, Format.EML])
-async def test_an_export_of_an_earlier_release(format_: Format, tmp_path: Path) -> None:
-    """Release 0.3.0 told neither the account nor the flags. Its folders are continued, and become
-    what a new one is; those of another account are refused.
+async def test_export_by_earlier_release_is_continued(format_: Format, tmp_path: Path) -> None:
+    """An export by version 0.3.0, which recorded no account or flags, is upgraded in place.
+
+    Continuing it with a different account is rejected.
     """
     async with store() as (client, _):
         await client.create_account(BOB)
@@ -211,7 +211,7 @@ async def test_an_export_of_an_earlier_release(format_: Format, tmp_path: Path) 
 
 
 def _as_of_030(new_one: Path, folder: Path, format_: Format) -> None:
-    """Writes the messages of an export as release 0.3.0 did."""
+    """Copy the messages of an export into a directory, in the layout of version 0.3.0."""
     folder.mkdir()
     end_bytes = 0
     for entry in Index.read(new_one / INDEX_NAME).entries.values():
@@ -234,8 +234,8 @@ def _as_of_030(new_one: Path, folder: Path, format_: Format) -> None:
 
 
 @pytest.mark.parametrize("format_", list(Format))
-async def test_what_other_programs_did_to_the_files(format_: Format, tmp_path: Path) -> None:
-    """They mark mail as read, move it and take it out: the next run puts it right."""
+async def test_changes_by_other_programs_are_repaired(format_: Format, tmp_path: Path) -> None:
+    """The next export restores files that other software has renamed, modified or deleted."""
     async with store() as (client, _):
         await client.append(ALICE, [new(str(number)) for number in range(5)])
         await export(client, tmp_path / "out", format_)
@@ -262,10 +262,10 @@ async def test_what_other_programs_did_to_the_files(format_: Format, tmp_path: P
             assert [raw for raw, _ in messages_in(messages[0])] == expected_now
 
 
-async def test_mail_that_moves_meanwhile_is_not_missed(
+async def test_message_moved_during_export_is_not_missed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """From a mailbox that is listed later into one that was listed already; nor is new mail."""
+    """An export includes a message that is moved or delivered into an already listed mailbox."""
     async with store() as (client, _):
         work = await client.create_mailbox(ALICE, "Work")
         [one] = await client.append(ALICE, [new("one")], work.id)
@@ -285,10 +285,10 @@ async def test_mail_that_moves_meanwhile_is_not_missed(
     assert len(list((tmp_path / "cur").iterdir())) == 2
 
 
-async def test_a_folder_that_cannot_be_written(
+async def test_unwritable_directory_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is named, also where the system does not say on which file it failed."""
+    """An export error names the directory, even if the operating system reports no file name."""
     async with store() as (client, _):
         await client.append(ALICE, [new("one")])
         (tmp_path / "file").write_text("x")
@@ -309,7 +309,7 @@ async def test_a_folder_that_cannot_be_written(
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[OneNode]:
-    """With three accounts, of which two have a mailbox Work."""
+    """Run a node with three accounts, two of which have a mailbox Work."""
     made = OneNode()
     made.at(time.time_ns() // 1_000_000)
     for account in ("ann@example.org", "bob", ".."):
@@ -324,15 +324,15 @@ def node() -> Iterator[OneNode]:
 
 
 def run(node: OneNode, *arguments: object) -> Result:
-    """`mailraft mail export` with these arguments."""
+    """Run `mailraft mail export` with the given arguments."""
     address = node.wait(node.client.cluster_map()).nodes[0].address
     command = ["mail", "export", *map(str, arguments), "--server", address, "--insecure"]
     return node.wait(asyncio.to_thread(CliRunner().invoke, app, command))
 
 
 def test_exporting_several_accounts(node: OneNode, tmp_path: Path) -> None:
-    """Each gets a folder by its name, in the one that is named. What one of them is refused for is
-    told, and the others are exported.
+    """Each account is exported to its own subdirectory, and one failure does not stop the
+    others.
     """
     done = run(node, "--all", tmp_path / "all", "--format", "maildir", "-o", "json")
     told = json.loads(done.stdout)["accounts"]
@@ -357,15 +357,15 @@ def test_exporting_several_accounts(node: OneNode, tmp_path: Path) -> None:
 
 
 def test_exporting_one_mailbox(node: OneNode, tmp_path: Path) -> None:
-    """By its path, its id or INBOX; the ones that were exported before stay."""
+    """A single mailbox can be exported by path or as INBOX, and earlier exports are kept."""
     for mailbox_, files in (("Work/2010", 1), ("inbox", 2), ("Work", 3)):
         assert run(node, "bob", tmp_path / "out", "--mailbox", mailbox_).exit_code == 0
         assert len(list((tmp_path / "out").glob("*.mbox"))) == files
     assert run(node, "bob", tmp_path / "out", "--mailbox", "Play").exit_code == 4
 
 
-def test_the_index_tells_of_mailboxes(node: OneNode, tmp_path: Path) -> None:
-    """Also of empty ones, with their role."""
+def test_index_lists_empty_mailboxes(node: OneNode, tmp_path: Path) -> None:
+    """The export index has an entry with the role of each mailbox, even of an empty one."""
     run(node, "bob", tmp_path / "out")
     entries = Index.read(tmp_path / "out" / INDEX_NAME).entries
     work = entries["Work.mbox", 0]
@@ -373,8 +373,8 @@ def test_the_index_tells_of_mailboxes(node: OneNode, tmp_path: Path) -> None:
     assert (work.mailbox, work.role, work.message_id) == (("Work",), MailboxRole.ARCHIVE, "")
 
 
-async def test_flags_of_an_earlier_mbox_do_not_count(tmp_path: Path) -> None:
-    """A message that came with "Status: RO" and is unread now is unread for other programs."""
+async def test_stale_mbox_flags_are_masked(tmp_path: Path) -> None:
+    """An unread message that contains "Status: RO" is unread for readers of the exported mbox."""
     async with store() as (client, _):
         await client.append(ALICE, [b"Status: RO\nX-Status: F\nSubject: a\n\nText\n"])
         await export(client, tmp_path, Format.MBOX)
@@ -382,8 +382,8 @@ async def test_flags_of_an_earlier_mbox_do_not_count(tmp_path: Path) -> None:
     assert message.get_flags() == ""
 
 
-async def test_letters_of_keywords(tmp_path: Path) -> None:
-    """They keep their meaning from run to run. Keywords without one are told."""
+async def test_maildir_keyword_letters_are_stable(tmp_path: Path) -> None:
+    """Maildir keyword letters keep their meaning across runs, and excess keywords are reported."""
     async with store() as (client, _):
         await client.append(ALICE, [new("one", "z")])
         await export(client, tmp_path, Format.MAILDIR)

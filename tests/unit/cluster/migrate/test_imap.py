@@ -1,4 +1,4 @@
-"""An IMAP server as a source of an import, against a scripted one."""
+"""Importing from an IMAP server, tested against a scripted server."""
 
 import contextlib
 import ssl
@@ -26,7 +26,7 @@ MARCH_MS = 1267524672_000
 
 
 class Silent:
-    """A progress bar that nobody sees."""
+    """A progress bar that displays nothing."""
 
     def advance(self, done: int) -> None:
         pass
@@ -38,12 +38,12 @@ def _password(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def opened(server: ImapServer, scheme: str = "imap") -> imap.ImapServer:
-    """As the command opens it."""
+    """Open the scripted server as an import source, as the import command does."""
     return imap.open_server(f"{scheme}://ann%40example.org@localhost:{server.port}")
 
 
 def read(server: ImapServer, scheme: str = "imap") -> list[Folder | Message | LeftOut]:
-    """All that it yields."""
+    """Return all items that an import reads from the scripted server."""
     source = opened(server, scheme)
     try:
         return list(source)
@@ -51,8 +51,8 @@ def read(server: ImapServer, scheme: str = "imap") -> list[Folder | Message | Le
         source.close()
 
 
-def test_folders_and_what_is_known_of_messages() -> None:
-    """Names are decoded, uses and flags translated; UIDs and dates are kept."""
+def test_folder_and_message_metadata() -> None:
+    """An IMAP source decodes names, translates special uses and flags, and keeps UIDs and dates."""
     mails = {
         3: Mail(b"one", r"\Seen \Recent $Forwarded Travel"),
         9: Mail(b"two", r"\Answered \Flagged \Draft \Deleted", "02-Mar-2010 11:11:12 +0100"),
@@ -79,8 +79,10 @@ def test_folders_and_what_is_known_of_messages() -> None:
     assert len({each.key for each in (one, two, three)}) == 3
 
 
-def test_folders_below_inbox_and_of_others() -> None:
-    """Courier's and Cyrus' prefix is no part of a name. Folders that are shared are not taken."""
+def test_namespaces() -> None:
+    """The INBOX prefix of Courier and Cyrus is removed from names, and shared folders are
+    skipped.
+    """
     boxes = {each: Box() for each in ("INBOX", "INBOX.Sent", "INBOX.a.b", "shared.all", "2010")}
     namespaces = '(("INBOX." ".")) NIL (("shared." "."))'
     server = ImapServer(boxes, "IMAP4rev1 AUTH=PLAIN NAMESPACE", namespaces, ".")
@@ -92,8 +94,8 @@ def test_folders_below_inbox_and_of_others() -> None:
     assert (shared.name, shared.lost) == ("shared/all", False)
 
 
-def test_a_message_in_two_folders_is_one() -> None:
-    """Where the server says so: by EMAILID, or as Gmail does."""
+def test_copies_share_an_original_id() -> None:
+    """Copies of a message in two folders are recognized by EMAILID or by Gmail's X-GM-MSGID."""
     for capability, item in (("OBJECTID", "EMAILID (M1)"), ("X-GM-EXT-1", "X-GM-MSGID 12")):
         boxes = {name: Box({1: Mail(b"one", more=f" {item}")}) for name in ("INBOX", "All")}
         server = ImapServer(boxes, f"IMAP4rev1 AUTH=PLAIN {capability}")
@@ -102,10 +104,8 @@ def test_a_message_in_two_folders_is_one() -> None:
         assert ids in ({"M1"}, {"12"})
 
 
-def test_bodies_are_fetched_together() -> None:
-    """In order they come with fewer commands than messages. Each has its own bytes, whatever they
-    look like, and nothing is marked as seen.
-    """
+def test_bodies_are_fetched_in_batches() -> None:
+    """Bodies read in order are fetched in batches, byte for byte and without being marked seen."""
     mails = {uid: Mail(b"* %d FETCH (\r\n) {3}\r\n\x00\xff" % uid) for uid in range(1, 100)}
     with ImapServer({"INBOX": Box(mails), "Other": Box({1: Mail(b"x")})}).running() as server:
         source = opened(server)
@@ -118,9 +118,10 @@ def test_bodies_are_fetched_together() -> None:
     assert not any(each.startswith("SELECT") for each in server.commands)
 
 
-def test_what_the_server_does_not_give() -> None:
-    """A message that it cannot read is told, one that is gone is not missed, and the others come.
-    So it is with a folder that is closed. A date that is none is not known.
+def test_server_errors_do_not_stop_the_import() -> None:
+    """An unreadable message or folder is reported, and all other messages are still read.
+
+    An expunged message is not an error, and an invalid date is treated as unknown.
     """
     mails = {uid: Mail(b"%d" % uid) for uid in range(1, 9)}
     mails[5].date = "yesterday"
@@ -143,8 +144,8 @@ def test_what_the_server_does_not_give() -> None:
     assert [each.uid for each in found if isinstance(each, Message) and not each.received_ms] == [5]
 
 
-def test_a_large_folder_is_listed_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every message once, also with gaps between the UIDs."""
+def test_large_folder_is_listed_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Listing a folder in batches yields every message once, even with gaps between the UIDs."""
     monkeypatch.setattr(imap, "SEARCHED_AT_ONCE", 3)
     monkeypatch.setattr(imap, "LISTED_AT_ONCE", 2)
     uids = [1, 2, 3, 4, 5, 9, 20, 21]
@@ -152,8 +153,11 @@ def test_a_large_folder_is_listed_in_parts(monkeypatch: pytest.MonkeyPatch) -> N
         assert [each.uid for each in read(server) if isinstance(each, Message)] == uids
 
 
-def test_a_connection_that_breaks_is_made_again() -> None:
-    """Nothing is missed or comes twice. Where it breaks at once again, that is told."""
+def test_lost_connection_is_reopened() -> None:
+    """After a lost connection, no message is missed or repeated.
+
+    A second loss in a row is an error.
+    """
     mails = {uid: Mail(b"%d" % uid) for uid in range(1, 50)}
     with ImapServer({"INBOX": Box(mails)}, breaks_after=5).running() as server:
         source = opened(server)
@@ -169,8 +173,9 @@ def test_a_connection_that_breaks_is_made_again() -> None:
 
 @pytest.mark.parametrize("scheme", ["imap", "imaps"])
 def test_encryption(scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The certificate is checked, from the start or with STARTTLS. Without either a password goes
-    to this machine alone.
+    """The server's certificate is verified with implicit TLS and with STARTTLS.
+
+    Without TLS, a password is sent only to the loopback interface.
     """
     authority.ensure(tmp_path, authority.names_of([1]))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -190,7 +195,7 @@ def test_encryption(scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 def test_passwords(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From the environment or a file, never in the address. A wrong one is told without it."""
+    """The password comes from the environment or a file, never from the URL, and is not echoed."""
     (tmp_path / "password").write_text(f"{PASSWORD}\n", "utf-8")
     with ImapServer({}).running() as server:
         url = f"imap://ann%40example.org@localhost:{server.port}"
@@ -209,15 +214,15 @@ def test_passwords(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("url", ["imaps://host", "imaps://a@", "pop3://a@b", "imaps://a@b:x"])
-def test_addresses_that_are_none(url: str) -> None:
-    """They are refused, with one that would do."""
+def test_invalid_urls_are_rejected(url: str) -> None:
+    """An invalid IMAP URL is rejected with an example of a valid one."""
     with pytest.raises(SettingsError) as caught:
         imap.open_server(url)
     assert caught.value.hint == "imaps://user@host"
 
 
-async def test_an_import_from_a_server_is_repeated(tmp_path: Path) -> None:
-    """What came, was read, moved and expunged on the server since follows, with all flags."""
+async def test_repeated_import_applies_server_changes(tmp_path: Path) -> None:
+    """A repeated import applies the server's new messages, flag changes, moves and expunges."""
     boxes = {"INBOX": Box({uid: Mail(b"%d" % uid) for uid in range(1, 7)}), "Work": Box()}
     inbox, work = boxes["INBOX"].mails, boxes["Work"].mails
     async with running() as (node, _):
@@ -264,8 +269,10 @@ async def test_an_import_from_a_server_is_repeated(tmp_path: Path) -> None:
     }
 
 
-def test_the_server_knows_roles_better_than_names_do() -> None:
-    """An old folder that only sounds like it does not get the role."""
+def test_special_use_attribute_overrides_folder_name() -> None:
+    """A folder does not get a role from its name if the server gives that role to another
+    folder.
+    """
     with ImapServer({"Gesendet": Box(), "Out": Box(attributes=r"\Sent")}).running() as server:
         roles = [each.role for each in read(server) if isinstance(each, Folder)]
     assert roles == [MailboxRole.NONE, MailboxRole.SENT]

@@ -32,7 +32,7 @@ def download(server: ImapServer) -> tuple[list[tuple[Message, bytes | None]], li
 
 def test_unusual_folder_names() -> None:
     """Every folder keeps its name and its mail, and a malformed LIST response is reported."""
-    names = [  # on the wire, on the server, imported
+    names = [  # The name on the wire, on the server and after the import.
         (b"todo[1", "todo[1", "todo[1"),
         (b"007", "007", "007"),
         (b"NIL", "NIL", "NIL"),
@@ -63,7 +63,7 @@ def test_unusual_folder_names() -> None:
     ],
 )
 def test_unsolicited_fetch_responses(response: str) -> None:
-    """A sequence number is never taken for a UID."""
+    """The sequence number in an unsolicited FETCH response is never mistaken for a UID."""
     boxes = {"INBOX": Box({2: Mail(b"two"), 5: Mail(b"five")})}
     messages, skipped = download(ImapServer(boxes, unsolicited=response))
     assert [(each.deleted, raw) for each, raw in messages] == [(False, b"two"), (False, b"five")]
@@ -88,7 +88,7 @@ def test_persistent_throttling_ends_the_import(delays: list[float]) -> None:
 
 
 def test_highest_modseq_is_requested() -> None:
-    """The importer needs it to keep MODSEQ from going back for clients of the old server."""
+    """The source reports HIGHESTMODSEQ, so that MODSEQ never decreases for existing clients."""
     boxes = {"INBOX": Box({2: Mail(b"two")}, highest_modseq=2**60)}
     messages, _ = download(ImapServer(boxes, "IMAP4rev1 AUTH=PLAIN ENABLE CONDSTORE"))
     assert [each.folder.highest_modseq for each, _ in messages] == [2**60]

@@ -1,4 +1,4 @@
-"""Moving day: an import that is run again while the source changes."""
+"""Imports that are repeated while the source keeps changing, as they are during a migration."""
 
 import json
 from collections.abc import AsyncIterator
@@ -29,14 +29,14 @@ NAME = "118353780{}.M{}P1.host"
 
 @pytest.fixture
 async def client() -> AsyncIterator[AsyncClient]:
-    """Of a node with ALICE's account."""
+    """Run a node with the account ALICE, and yield a client for it."""
     async with running() as (node, _), client_of(port_of(node)) as client:
         await client.create_account(ALICE)
         yield client
 
 
 async def run(client: AsyncClient, source: Path, mailbox: str = "", **options: bool) -> Report:
-    """`mailraft mail import ALICE SOURCE`."""
+    """Run the equivalent of `mailraft mail import ALICE SOURCE`."""
     with State.open(state_path(source, ALICE), ALICE) as state:
         files = Files(source, MAX)
         importer = Importer(client, ALICE, files, state, mailbox, Silent())
@@ -44,7 +44,7 @@ async def run(client: AsyncClient, source: Path, mailbox: str = "", **options: b
 
 
 async def mail_of(client: AsyncClient) -> dict[str, dict[str, str]]:
-    """Subjects and their keywords by mailbox. The flag Deleted is told as one."""
+    """Return the keywords of ALICE's messages by mailbox and subject, with Deleted as "deleted"."""
     found: dict[str, dict[str, str]] = {}
     for mailbox in await client.list_mailboxes(ALICE):
         found[mailbox.name] = {}
@@ -57,9 +57,10 @@ async def mail_of(client: AsyncClient) -> dict[str, dict[str, str]]:
     return found
 
 
-async def test_what_came_since(client: AsyncClient, tmp_path: Path) -> None:
-    """New mail comes; mail that was read, and so moved to cur, is known again and is read; one that
-    was moved to another folder is moved; one that is gone stays until it is asked to go.
+async def test_repeated_import_applies_maildir_changes(client: AsyncClient, tmp_path: Path) -> None:
+    """A repeated import applies new messages, flag changes and moves in a Maildir.
+
+    A message that was deleted from the source is removed only with --expunge.
     """
     source = tmp_path / "Maildir"
     one = deliver(source / "cur", f"{NAME.format(1, 1)}:2,S", "one")
@@ -68,7 +69,8 @@ async def test_what_came_since(client: AsyncClient, tmp_path: Path) -> None:
     first = await run(client, source)
     assert (first.found, first.imported, first.skipped) == (3, 3, [])
     two.rename(source / "cur" / f"{two.name}:2,FST")
-    deliver(source / ".Work" / "cur", f"{NAME.format(4, 4)}:2,", "one")  # as Dovecot moves
+    # Dovecot renames on a move.
+    deliver(source / ".Work" / "cur", f"{NAME.format(4, 4)}:2,", "one")
     one.unlink()
     three.unlink()
     deliver(source / "new", NAME.format(5, 5), "five")
@@ -87,9 +89,10 @@ async def test_what_came_since(client: AsyncClient, tmp_path: Path) -> None:
     assert (await run(client, source, expunge=True)).gone == 0
 
 
-async def test_an_mbox_that_its_program_wrote_anew(client: AsyncClient, tmp_path: Path) -> None:
-    """Messages are known by what lasts of them, not by their place or their fields of flags; also
-    if the same message is there twice.
+async def test_rewritten_mbox_is_not_imported_twice(client: AsyncClient, tmp_path: Path) -> None:
+    """Messages in a rewritten mbox are recognized despite new positions and flag fields.
+
+    A second copy of the same message is imported as a separate message.
     """
     path = tmp_path / "in.mbox"
     write(path, boxed(mail("one", "Status: O\n"), mail("two", "Status: O\n")))
@@ -102,8 +105,10 @@ async def test_an_mbox_that_its_program_wrote_anew(client: AsyncClient, tmp_path
     assert (await run(client, path)).imported == 1
 
 
-async def test_what_was_changed_here_stays(client: AsyncClient, tmp_path: Path) -> None:
-    """An import does what was done in the source since the last one, and nothing else."""
+async def test_changes_in_the_account_are_kept(client: AsyncClient, tmp_path: Path) -> None:
+    """An import applies only the changes in the source, and does not undo changes in the
+    account.
+    """
     source = tmp_path / "Maildir"
     path = deliver(source / "cur", f"{NAME.format(1, 1)}:2,S", "one")
     await run(client, source)
@@ -116,8 +121,8 @@ async def test_what_was_changed_here_stays(client: AsyncClient, tmp_path: Path) 
     assert await mail_of(client) == {"INBOX": {}, "Bin": {"one": "$answered here"}}
 
 
-async def test_another_account_of_the_same_name(client: AsyncClient, tmp_path: Path) -> None:
-    """One that was deleted and made again has nothing: all is imported."""
+async def test_recreated_account_is_imported_again(client: AsyncClient, tmp_path: Path) -> None:
+    """After an account is deleted and created again, all messages are imported again."""
     path = write(tmp_path / "in.mbox", boxed(mail("one")))
     await run(client, path)
     await client.delete_account(ALICE, force=True)
@@ -126,8 +131,10 @@ async def test_another_account_of_the_same_name(client: AsyncClient, tmp_path: P
     assert (report.imported, report.before) == (1, 0)
 
 
-async def test_another_mailbox(client: AsyncClient, tmp_path: Path) -> None:
-    """--mailbox is heeded each time, and names a mailbox by its id or its path."""
+async def test_each_target_mailbox_is_tracked_separately(
+    client: AsyncClient, tmp_path: Path
+) -> None:
+    """Each --mailbox, given by ID or path, receives every message exactly once."""
     path = write(tmp_path / "Sent.mbox", boxed(mail("one")))
     work = await client.create_mailbox(ALICE, "Work")
     await client.create_mailbox(ALICE, "Old", parent_id=work.id)
@@ -138,7 +145,10 @@ async def test_another_mailbox(client: AsyncClient, tmp_path: Path) -> None:
 
 
 async def test_roles_and_empty_mailboxes(client: AsyncClient, tmp_path: Path) -> None:
-    """By the names of folders. Where two say the same, the first one has the role."""
+    """Roles are inferred from folder names.
+
+    If two names imply one role, the first folder gets it.
+    """
     write(tmp_path / "in" / "Gesendet.mbox", "")
     write(tmp_path / "in" / "Sent.mbox", boxed(mail("one")))
     write(tmp_path / "in" / "Inbox.mbox", boxed(mail("two")))
@@ -147,8 +157,8 @@ async def test_roles_and_empty_mailboxes(client: AsyncClient, tmp_path: Path) ->
     assert found == {"INBOX": MailboxRole.INBOX, "Gesendet": MailboxRole.SENT, "Sent": 0}
 
 
-async def test_a_message_in_two_mailboxes(client: AsyncClient, tmp_path: Path) -> None:
-    """A message with two labels of Gmail is stored once."""
+async def test_message_with_two_labels_is_stored_once(client: AsyncClient, tmp_path: Path) -> None:
+    """A message with two Gmail labels is stored once and appears in both mailboxes."""
     messages = [f"X-Gmail-Labels: Work,Inbox,Opened\n{mail(name)}" for name in ("one", "two")]
     report = await run(client, write(tmp_path / "All mail.mbox", boxed(*messages)))
     assert (report.imported, report.skipped) == (4, [])
@@ -157,10 +167,10 @@ async def test_a_message_in_two_mailboxes(client: AsyncClient, tmp_path: Path) -
     assert (await client.get_account(ALICE)).usage.messages == 2
 
 
-async def test_nothing_is_expunged_while_something_cannot_be_read(
+async def test_nothing_is_expunged_if_source_is_partly_unreadable(
     client: AsyncClient, tmp_path: Path
 ) -> None:
-    """A folder that is not there for a moment does not take its mail along."""
+    """A temporarily unreadable folder does not cause its messages to be expunged."""
     source = tmp_path / "in"
     write(source / "a.mbox", boxed(mail("one")))
     write(source / "b.mbox", boxed(mail("two")))
@@ -170,9 +180,10 @@ async def test_nothing_is_expunged_while_something_cannot_be_read(
     assert (report.gone, report.expunged, len(report.skipped)) == (1, 0, 2)
 
 
-async def test_a_state_of_the_last_release(client: AsyncClient, tmp_path: Path) -> None:
-    """What it tells as imported is not imported again, if this account has it. Its last line may be
-    cut off.
+async def test_state_file_of_version_030(client: AsyncClient, tmp_path: Path) -> None:
+    """Messages listed in a 0.3.0 state file are not imported again if the account still has them.
+
+    The last line of the file may be truncated.
     """
     source = tmp_path / "Maildir"
     for number in (1, 2, 3):
@@ -197,10 +208,10 @@ async def test_a_state_of_the_last_release(client: AsyncClient, tmp_path: Path) 
     assert (await run(client, source)).imported == 3
 
 
-async def test_a_state_in_use(
+async def test_state_file_is_locked_and_validated(
     client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One import at a time; one that was killed leaves it free. Other files are refused."""
+    """A state file is locked only while an import runs, and a file of another kind is rejected."""
     path = write(tmp_path / "in.mbox", boxed(mail("one")))
     state = state_path(path, ALICE)
     with State.open(state, ALICE), pytest.raises(SettingsError, match="cannot be used"):
@@ -214,8 +225,8 @@ async def test_a_state_in_use(
         State.open(write(tmp_path / "other", f"{ASCTIME}\n" * 100), ALICE)
 
 
-async def test_mail_that_was_removed_here(client: AsyncClient, tmp_path: Path) -> None:
-    """A mailbox that was deleted comes again. A message is told, and comes if that is asked for."""
+async def test_mail_removed_from_the_account(client: AsyncClient, tmp_path: Path) -> None:
+    """A deleted mailbox is imported again. An expunged message is reported, and needs --again."""
     source = tmp_path / "in"
     write(source / "Inbox", boxed(mail("one")))
     write(source / "Work", boxed(mail("two")))
@@ -228,8 +239,11 @@ async def test_mail_that_was_removed_here(client: AsyncClient, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("copy_stays", [True, False])
-async def test_a_move_in_two_steps(copy_stays: bool, client: AsyncClient, tmp_path: Path) -> None:
-    """Copied before one run and removed before the next. The account's last copy is never taken."""
+async def test_move_across_two_runs(copy_stays: bool, client: AsyncClient, tmp_path: Path) -> None:
+    """A copy before one run and a deletion before the next count as a move.
+
+    The last copy in the account is never removed.
+    """
     source = tmp_path / "in"
     for name in ("Inbox", "Work"):
         write(source / f"{name}.mbox", boxed(mail("one")))
@@ -242,8 +256,11 @@ async def test_a_move_in_two_steps(copy_stays: bool, client: AsyncClient, tmp_pa
     assert await mail_of(client) == {has: {"one": ""}, other: {}}
 
 
-async def test_a_folder_that_is_renamed(client: AsyncClient, tmp_path: Path) -> None:
-    """Its old mailbox goes; one that was made here stays. Mail programs see the new one."""
+async def test_renamed_folder(client: AsyncClient, tmp_path: Path) -> None:
+    """After a folder is renamed, its old mailbox is deleted and the new one is subscribed.
+
+    A mailbox that the user created is kept.
+    """
     path = write(tmp_path / "in" / "Old", boxed(mail("one")))
     await client.create_mailbox(ALICE, "Mine")
     await run(client, path.parent)
@@ -253,23 +270,27 @@ async def test_a_folder_that_is_renamed(client: AsyncClient, tmp_path: Path) -> 
     assert (await client.find_mailbox(ALICE, "New")).subscribed
 
 
-async def test_another_message_under_an_old_name(client: AsyncClient, tmp_path: Path) -> None:
-    """It comes. One that was only saved again does not come twice."""
+async def test_new_message_under_reused_file_name(client: AsyncClient, tmp_path: Path) -> None:
+    """A different message under an old file name is imported, but a rewritten identical one is
+    not.
+    """
     for subject, imported in (("one", 1), ("another", 1), ("another", 0)):
         path = write(tmp_path / "in" / "1.eml", mail(subject))
         assert (await run(client, path.parent)).imported == imported
 
 
-async def test_a_label_less_in_one_mailbox(client: AsyncClient, tmp_path: Path) -> None:
-    """With --mailbox a message stays as long as it has any label."""
+async def test_removed_label_keeps_message_in_single_mailbox(
+    client: AsyncClient, tmp_path: Path
+) -> None:
+    """With --mailbox, a message is kept as long as it has at least one Gmail label."""
     for labels in ("Unread,A,B", "Unread,A"):
         path = write(tmp_path / "in.mbox", boxed(mail("one", f"X-Gmail-Labels: {labels}\n")))
         await run(client, path, "INBOX", expunge=True)
         assert await mail_of(client) == {"INBOX": {"one": ""}}
 
 
-async def test_what_passes_the_limits_of_the_store(client: AsyncClient, tmp_path: Path) -> None:
-    """Too many levels or keywords stop nothing else, and are told."""
+async def test_items_beyond_store_limits_are_reported(client: AsyncClient, tmp_path: Path) -> None:
+    """Too many mailbox levels or keywords are reported, and do not stop the import."""
     keywords = " ".join(f"k{number}" for number in range(200))
     text = boxed(mail("one", f"X-Keywords: {keywords}\n"), mail("two"))
     write(tmp_path.joinpath("in", *"abcdefghijklmnopqr"), text)
@@ -282,7 +303,10 @@ async def test_what_passes_the_limits_of_the_store(client: AsyncClient, tmp_path
 async def test_exports_of_several_accounts(
     format_: Format, client: AsyncClient, tmp_path: Path
 ) -> None:
-    """They stay apart. A byte-order mark and the flags of an earlier mbox come back as bytes."""
+    """Importing the exports of several accounts keeps them separate and restores exact bytes.
+
+    That includes a byte order mark and stale mbox flag fields.
+    """
     raws = {each: f"\ufeffSubject: {each}\nStatus: RO\n\n".encode() for each in (BOB, CAROL)}
     for account, raw in raws.items():
         await client.create_account(account)
@@ -295,8 +319,8 @@ async def test_exports_of_several_accounts(
         assert (await client.fetch_body(ALICE, message.id), message.keywords) == (raw, [])
 
 
-async def test_an_export_that_was_copied_in_part(client: AsyncClient, tmp_path: Path) -> None:
-    """What its index names and is not there is missed."""
+async def test_incomplete_export_is_reported(client: AsyncClient, tmp_path: Path) -> None:
+    """A message that is in the index of an export but has no file is reported as skipped."""
     await client.create_account(BOB)
     await client.append(BOB, [b"one", b"two"])
     await take_out(client, BOB, tmp_path / "out", Format.EML)

@@ -1,4 +1,4 @@
-"""Where an import keeps UIDVALIDITY, the MODSEQ never goes back for a client of the old server."""
+"""If an import keeps UIDVALIDITY, the MODSEQ never decreases for a client of the old server."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ __all__ = ["client"]
 async def test_a_client_of_the_old_server_resynchronizes(
     client: AsyncClient, tmp_path: Path, old_modseq: int
 ) -> None:
-    """Every message is newer than its MODSEQ, and it gets no incomplete list of expunges."""
+    """Every imported message is newer than a client's old MODSEQ, which forces a full resync."""
     fill(tmp_path / "Maildir", "V77 N5", {1: 1, 3: 3})
     fill(tmp_path / "Maildir/.Emptied", "V78 N9", {})
     await run(client, tmp_path / "Maildir", keep_uids=True)
@@ -29,7 +29,7 @@ async def test_a_client_of_the_old_server_resynchronizes(
 
 
 async def test_a_later_run_keeps_the_history(client: AsyncClient, tmp_path: Path) -> None:
-    """A client that has synchronized with this server gets only the changes."""
+    """After a repeated import, a client that is already synchronized gets only the changes."""
     fill(tmp_path / "Maildir", "V77 N5", {1: 1})
     await run(client, tmp_path / "Maildir", keep_uids=True)
     box = await client.get_mailbox(ALICE, "INBOX")
@@ -42,7 +42,7 @@ async def test_a_later_run_keeps_the_history(client: AsyncClient, tmp_path: Path
 async def test_an_import_into_a_recreated_account_continues_above(
     client: AsyncClient, tmp_path: Path
 ) -> None:
-    """The old server may be this one."""
+    """An import into a recreated account uses MODSEQs above those of the deleted account."""
     reached = []
     for name in ("first", "second"):
         fill(tmp_path / name, "V77 N5", {1: 1})
@@ -54,7 +54,7 @@ async def test_an_import_into_a_recreated_account_continues_above(
 
 
 async def test_below_the_feature_level_the_import_warns(tmp_path: Path) -> None:
-    """UIDs are kept as before."""
+    """Below feature level 4, an import keeps UIDs and warns that it cannot raise the MODSEQ."""
     fill(tmp_path / "Maildir", "V77 N5", {1: 3})
     async with (
         one_node(tmp_path / "node", 3) as address,

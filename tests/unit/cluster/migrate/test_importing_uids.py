@@ -1,4 +1,4 @@
-"""An import that keeps UIDs, so that mail programs keep what they have fetched."""
+"""Imports that preserve UIDs, so that mail clients can keep their caches."""
 
 from pathlib import Path
 
@@ -15,7 +15,11 @@ __all__ = ["client"]
 
 
 def fill(folder: Path, head: str, uids: dict[int, int]) -> None:
-    """A folder as Dovecot has it, in place of what was there. uids: by the message; 0: none yet."""
+    """Replace the content of a Dovecot Maildir folder.
+
+    `head` is the header of its UID list. `uids` maps each message number to its UID, or to 0 if it
+    has none yet.
+    """
     for each in folder.glob("cur/*"):
         each.unlink()
     for each in uids:
@@ -25,7 +29,9 @@ def fill(folder: Path, head: str, uids: dict[int, int]) -> None:
 
 
 async def uids_of(client: AsyncClient, path: str = "INBOX") -> tuple[str, dict[int, int]]:
-    """As fill takes them."""
+    """Return the UIDVALIDITY, UIDNEXT and UIDs of a mailbox in the form that `fill_maildir`
+    takes.
+    """
     box = await client.find_mailbox(ALICE, path)
     listed = client.iter_messages(ALICE, box.id, view=MessageView.ENVELOPE)
     found = {int(it.derived.envelope.subject): it.memberships[0].uid async for it in listed}
@@ -33,8 +39,8 @@ async def uids_of(client: AsyncClient, path: str = "INBOX") -> tuple[str, dict[i
     return f"V{box.uid_validity} N{box.uid_next}", found
 
 
-async def test_uids_follow_from_run_to_run(client: AsyncClient, tmp_path: Path) -> None:
-    """With gaps, for mail that moved or came back, and without being asked for again."""
+async def test_uids_are_kept_across_runs(client: AsyncClient, tmp_path: Path) -> None:
+    """Later runs keep UIDs without --keep-uids, including gaps and the UIDs of moved messages."""
     source = tmp_path / "Maildir"
     fill(source, "V77 N20", {1: 3, 2: 4, 3: 9, 4: 10, 6: 0})
     assert not (await run(client, source, keep_uids=True)).skipped
@@ -46,8 +52,11 @@ async def test_uids_follow_from_run_to_run(client: AsyncClient, tmp_path: Path) 
     assert (await uids_of(client), await uids_of(client, "Work")) == (inbox, work)
 
 
-async def test_a_uid_that_is_taken(client: AsyncClient, tmp_path: Path) -> None:
-    """Its message comes under one that the source never gave, and is told. The next keep theirs."""
+async def test_taken_uid_is_replaced(client: AsyncClient, tmp_path: Path) -> None:
+    """A message whose UID is taken gets one that the source never assigned, which is reported.
+
+    The following messages keep their UIDs.
+    """
     source = tmp_path / "Maildir"
     fill(source, "V77 N2", {1: 1})
     await run(client, source, keep_uids=True)
@@ -58,8 +67,8 @@ async def test_a_uid_that_is_taken(client: AsyncClient, tmp_path: Path) -> None:
     assert await uids_of(client) == ("V77 N9", {1: 1, 9: 2, 3: 3, 2: 8})
 
 
-async def test_a_mailbox_that_has_had_mail(client: AsyncClient, tmp_path: Path) -> None:
-    """It keeps its own UIDVALIDITY. The mail comes, and the reason is told."""
+async def test_used_mailbox_keeps_its_uid_validity(client: AsyncClient, tmp_path: Path) -> None:
+    """A mailbox that has held mail keeps its UIDVALIDITY. The import proceeds and reports that."""
     await client.append(ALICE, [mail("9").encode()])
     fill(tmp_path / "Maildir", "V77 N8", {1: 5})
     [told] = (await run(client, tmp_path / "Maildir", keep_uids=True)).skipped
@@ -68,10 +77,10 @@ async def test_a_mailbox_that_has_had_mail(client: AsyncClient, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("step", ["sending", "answered", "forget"])
-async def test_an_interruption(
+async def test_interrupted_import_keeps_uids(
     step: str, client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before or after an append or a move: each message is there once, under its UID."""
+    """After an interruption around an append or a move, each message exists once with its UID."""
     source = tmp_path / "Maildir"
     fill(source, "V77 N3", {1: 1, 2: 2})
     await run(client, source, keep_uids=True)
@@ -86,15 +95,18 @@ async def test_an_interruption(
     assert (await uids_of(client), await uids_of(client, "Work")) == (inbox, work)
 
 
-async def test_uids_of_an_mbox(client: AsyncClient, tmp_path: Path) -> None:
-    """As Dovecot and Pine write them into it."""
+async def test_uids_in_mbox_headers_are_kept(client: AsyncClient, tmp_path: Path) -> None:
+    """An import keeps the UIDs that Dovecot and Pine store in the headers of an mbox file."""
     text = boxed(mail("1", "X-IMAPbase: 77 0000000008\nX-UID: 3\n"), mail("2", "X-UID: 6\n"))
     await run(client, write(tmp_path / "inbox", text), keep_uids=True)
     assert await uids_of(client) == ("V77 N9", {1: 3, 2: 6})
 
 
-async def test_the_store_gives_no_uid_twice(client: AsyncClient) -> None:
-    """Whatever a caller asks for. A mailbox that is made later has a higher UIDVALIDITY."""
+async def test_store_never_reuses_a_uid(client: AsyncClient) -> None:
+    """The store rejects requests that would reuse a UID.
+
+    Later mailboxes get a higher UIDVALIDITY.
+    """
     await client.update_mailbox(ALICE, "INBOX", uid_validity=4_000_000_000)
     await client.append(ALICE, [NewMessage(mail("1", text="x" * 2**20).encode(), uid=5)])
     for uids in ([5], [9, 8]):

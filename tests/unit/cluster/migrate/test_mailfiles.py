@@ -1,4 +1,4 @@
-"""Mail as files, and out of the store and in again."""
+"""The mail file formats, and round trips through export and import."""
 
 import hashlib
 import io
@@ -40,20 +40,20 @@ CAROL = account_in(0, "carol")
 
 
 def corpora() -> list[Path]:
-    """The messages of the repository, and the corpus where it is at hand."""
+    """Return the paths of the bundled sample messages and, if it is available, the large corpus."""
     named = os.environ.get("MAILRAFT_CORPUS", "")
     beside = Path(named) if named else default_path().parents[2] / "shared" / "corpus"
     return [default_path(), *([beside] if beside.exists() else [])]
 
 
 def hashes(raws: Iterator[bytes] | list[bytes]) -> list[str]:
-    """What was stored, whatever the order."""
+    """Return the sorted SHA-256 digests of messages, for comparisons that ignore their order."""
     return sorted(hashlib.sha256(raw).hexdigest() for raw in raws)
 
 
 @dataclass(frozen=True)
 class Record:
-    """A message as an import finds it, or why it has none."""
+    """A message that an import source yields, or the problem that prevented reading it."""
 
     raw: bytes
     problem: str = ""
@@ -62,7 +62,7 @@ class Record:
 
 
 def records(path: Path, max_bytes: int) -> list[Record]:
-    """What an import finds at a path."""
+    """Return the messages and problems that an import finds at a path."""
     found = []
     for each in Files(path, max_bytes):
         if isinstance(each, LeftOut) and each.lost and "index" not in each.name:
@@ -78,18 +78,18 @@ def records(path: Path, max_bytes: int) -> list[Record]:
 
 
 def in_mbox(written: bytes, max_bytes: int = MAX) -> list[bytes | str]:
-    """The messages of an mbox, or why one cannot be had."""
+    """Return each message of an mbox file, or the problem that prevented reading it."""
     return [each.problem or each.raw for each in mbox.read(io.BytesIO(written), max_bytes)]
 
 
 class Silent:
-    """A progress bar that nobody sees."""
+    """A progress bar that displays nothing."""
 
     def advance(self, done: int) -> None:
         pass
 
 
-# ---- formats -------------------------------------------------------------------------------------
+# ---- File formats --------------------------------------------------------------------------------
 
 LINES = st.sampled_from(
     [b"From ", b">From ", b">>From x", b"From a 10:00 2024", b"x", b"", b"\xff\x00", b"From"]
@@ -100,23 +100,23 @@ RAW = st.lists(st.tuples(LINES, st.sampled_from([b"\n", b"\r\n", b"\r", b"", b"\
 
 
 @given(st.lists(RAW, min_size=1, max_size=5))
-def test_an_mbox_gives_back_what_was_put_in(raws: list[bytes]) -> None:
-    """Byte for byte, whatever the messages begin, hold and end with."""
+def test_mbox_round_trip(raws: list[bytes]) -> None:
+    """Any messages that are written to an mbox file are read back byte for byte."""
     written = b"".join(mailfiles.mbox_message(raw, 1_700_000_000_000) for raw in raws)
     assert in_mbox(written) == raws
 
 
 @given(RAW)
 def test_quoting_can_be_undone(raw: bytes) -> None:
-    """And leaves no line that begins as a separator does."""
+    """mboxrd quoting is reversible, and leaves no line that starts with "From "."""
     quoted = mailfiles.quoted(raw)
     assert mailfiles.unquoted(quoted) == raw
     assert not any(line.startswith(b"From ") for line in quoted.split(b"\n"))
 
 
 @pytest.mark.parametrize("path", corpora(), ids=lambda path: path.name)
-def test_an_mbox_of_a_whole_corpus(path: Path, tmp_path: Path) -> None:
-    """Every message comes back with the same bytes, in the same order."""
+def test_mbox_round_trip_of_corpus(path: Path, tmp_path: Path) -> None:
+    """Every corpus message is read back from an mbox file with the same bytes and in order."""
     raws = [message.raw for message in Corpus(path)]
     written = tmp_path / "all.mbox"
     with written.open("wb") as file:
@@ -126,8 +126,8 @@ def test_an_mbox_of_a_whole_corpus(path: Path, tmp_path: Path) -> None:
         assert [each.raw for each in mbox.read(file, 4 * MAX)] == raws
 
 
-def test_an_mbox_of_another_program() -> None:
-    """Lines that only look like a separator are text; what comes before the first one is none."""
+def test_mbox_written_by_other_software() -> None:
+    """Lines that only resemble a separator are body text, and text before the first is ignored."""
     other = (
         b"leading\nFrom ann@example.org Sat Jan  3 01:05:34 1996\nSubject: a\n\n"
         b"From here on it is text\n>From quoted\n\n"
@@ -139,8 +139,8 @@ def test_an_mbox_of_another_program() -> None:
     ]
 
 
-def test_a_message_that_is_too_large_does_not_stop_the_next() -> None:
-    """It is told as a problem, and is not kept in memory."""
+def test_oversized_message_does_not_stop_the_reader() -> None:
+    """An oversized message in an mbox file is reported, and the next message is still read."""
     raws = [b"small", b"x\n" * 5_000, b"next"]
     written = b"".join(mailfiles.mbox_message(raw, 0) for raw in raws)
     found = in_mbox(written, 1_000)
@@ -151,8 +151,10 @@ NAMES = st.text(st.characters(exclude_categories=["Cs", "Cc"]), min_size=1, max_
 
 
 @given(st.lists(NAMES, min_size=1, max_size=3).map(tuple))
-def test_mailboxes_are_names_of_files(path: tuple[str, ...]) -> None:
-    """No slash, not hidden, and back again; a long one stays below what file systems hold."""
+def test_mailbox_paths_become_valid_file_names(path: tuple[str, ...]) -> None:
+    """File names of mailboxes have no slash, are not hidden, are reversible and are short
+    enough.
+    """
     name = mailfiles.file_name(path)
     assert "/" not in name
     assert not name.startswith(".")
@@ -163,8 +165,8 @@ def test_mailboxes_are_names_of_files(path: tuple[str, ...]) -> None:
     assert len(mailfiles.file_name(("ä" * 85,) * 16)) <= mailfiles.NAME_MAX_CHARS
 
 
-def test_flags_in_the_name_of_a_file(tmp_path: Path) -> None:
-    """As Maildir has them; keywords that have none are in the index alone."""
+def test_flags_in_maildir_file_names(tmp_path: Path) -> None:
+    """A Maildir file name encodes the standard flags, and omits keywords that have no letter."""
     name = mailfiles.maildir_name("M1", 1_700_000_000_000, ("$seen", "$flagged", "x"), True)
     assert name == "1700000000.M1.mailraft:2,FST"
     (tmp_path / "cur").mkdir()
@@ -175,8 +177,8 @@ def test_flags_in_the_name_of_a_file(tmp_path: Path) -> None:
     assert (two.keywords, two.deleted) == ((), False)
 
 
-def test_a_damaged_index_is_told_line_by_line(tmp_path: Path) -> None:
-    """What can be read is, and fields of later versions are passed over."""
+def test_invalid_index_lines_are_reported(tmp_path: Path) -> None:
+    """Invalid index lines are reported, valid ones are read, and unknown fields are ignored."""
     good = Entry("a.eml", 1, "00", ("INBOX",), keywords=("$seen",))
     path = tmp_path / mailfiles.INDEX_NAME
     later = json.dumps({**json.loads(good.to_line()), "file": "b.eml", "shape": "round"})
@@ -191,8 +193,8 @@ def test_a_damaged_index_is_told_line_by_line(tmp_path: Path) -> None:
     ]
 
 
-def test_sources(tmp_path: Path) -> None:
-    """Each kind is known by what it looks like; damaged and empty records are told, not raised."""
+def test_source_formats_are_detected(tmp_path: Path) -> None:
+    """Each file format is detected, and corrupt or empty messages are reported without raising."""
     (tmp_path / "box").mkdir()
     (tmp_path / "box" / "a.mbox").write_bytes(mailfiles.mbox_message(b"1", 0))
     (tmp_path / "md" / "cur").mkdir(parents=True)
@@ -226,9 +228,11 @@ def test_sources(tmp_path: Path) -> None:
             read(name)
 
 
-def test_links_out_of_a_folder_are_not_followed(tmp_path: Path) -> None:
-    """Whoever made the folder would choose what of this machine is imported. Each is told; one
-    within the folder, and one to the folder itself, are as good as files.
+def test_symlinks_out_of_the_source_are_not_followed(tmp_path: Path) -> None:
+    """A symbolic link that points outside the source directory is reported and not followed.
+
+    Otherwise the author of the directory could have any local file imported. Links within the
+    directory, and a link to the directory itself, are followed.
     """
     secret = tmp_path / "secret"
     secret.mkdir()
@@ -263,10 +267,8 @@ def test_links_out_of_a_folder_are_not_followed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("where", ["message", "name"])
-def test_a_small_archive_does_not_fill_the_memory(tmp_path: Path, where: str) -> None:
-    """A message in it that is too large is told and skipped, like one in a folder. Nothing else in
-    it is unpacked either.
-    """
+def test_small_archive_does_not_exhaust_memory(tmp_path: Path, where: str) -> None:
+    """An oversized member or tar header in an archive is reported without being decompressed."""
     large = 100_000_000
     path = tmp_path / "a.tar.zst"
     with (
@@ -297,34 +299,34 @@ def test_a_small_archive_does_not_fill_the_memory(tmp_path: Path, where: str) ->
 
 
 class Zeros(io.RawIOBase):
-    """As many as are read."""
+    """An endless stream of zero bytes."""
 
     def read(self, size: int = -1) -> bytes:
         return bytes(size)
 
 
-# ---- out of a store and in again -----------------------------------------------------------------
+# ---- Round trips through the store ---------------------------------------------------------------
 
 
 def client_of(port: int) -> AsyncClient:
-    """A client of a node that runs in the test."""
+    """Return a client for the in-process node that listens on a port."""
     return AsyncClient(f"127.0.0.1:{port}", insecure=True, direct=False)
 
 
 async def bring_in(mail: AsyncClient, account: str, source: Path, state: Path) -> Report:
-    """One run of `mailraft mail import`."""
+    """Run the equivalent of `mailraft mail import` once."""
     with State.open(state, account) as done:
         found = Files(source, done.max_bytes)
         return await Importer(mail, account, found, done, "", Silent()).run()
 
 
 async def take_out(mail: AsyncClient, account: str, folder: Path, format_: Format) -> Exported:
-    """One run of `mailraft mail export`."""
+    """Run the equivalent of `mailraft mail export` once."""
     return await Exporter(mail, account, open_target(folder, format_), "").run()
 
 
 async def stored(mail: AsyncClient, account: str) -> list[bytes]:
-    """The bytes of every membership of an account."""
+    """Return the bytes of each message in each mailbox of an account."""
     return [
         await mail.fetch_body(account, message.id)
         for mailbox in await mail.list_mailboxes(account)
@@ -333,17 +335,18 @@ async def stored(mail: AsyncClient, account: str) -> list[bytes]:
 
 
 def port_of(node: FakeNode) -> int:
-    """Where a node listens, which from now on is in the present: clients make request ids of it."""
+    """Set a fake node's clock to the present, and return its port.
+
+    Request IDs contain the client's time, so the clocks must agree.
+    """
     node.time_ms = time.time_ns() // 1_000_000
     return node.port
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("path", corpora(), ids=lambda path: path.name)
-async def test_a_corpus_goes_round(path: Path, tmp_path: Path) -> None:
-    """Imported, exported as mbox and as Maildir, and each imported again: every message's bytes are
-    what they were.
-    """
+async def test_corpus_round_trip(path: Path, tmp_path: Path) -> None:
+    """A corpus keeps its bytes through an import, an mbox or Maildir export and another import."""
     async with running() as (node, _), client_of(port_of(node)) as mail:
         expected = hashes(message.raw for message in Corpus(path) if message.raw)
         for account in (ALICE, BOB, CAROL):
@@ -361,12 +364,8 @@ async def test_a_corpus_goes_round(path: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("format_", list(Format))
-async def test_what_the_store_knows_of_a_message_comes_back(
-    format_: Format, tmp_path: Path
-) -> None:
-    """Mailboxes by their path, roles, keywords, the flag Deleted, dates, order, and that one
-    message is in two mailboxes.
-    """
+async def test_metadata_survives_round_trip(format_: Format, tmp_path: Path) -> None:
+    """Export and import preserve paths, roles, flags, dates, order and shared messages."""
     async with running() as (node, _), client_of(port_of(node)) as mail:
         await mail.create_account(ALICE)
         await mail.create_account(BOB)
@@ -414,11 +413,11 @@ async def test_what_the_store_knows_of_a_message_comes_back(
         assert usage.messages == 4
 
 
-async def test_an_import_goes_on_where_it_was(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Broken off at any step, also between the answer and its line in the state, it imports each
-    message once; run again when it is done, nothing.
+async def test_interrupted_import_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An import that is interrupted at any step stores each message exactly once when resumed.
+
+    That includes an interruption between a response and its record in the state file. Repeating a
+    finished import stores nothing.
     """
     monkeypatch.setattr(mail_import, "BATCH_MESSAGES_MAX", 3)
     source = tmp_path / "in"
@@ -446,17 +445,15 @@ async def test_an_import_goes_on_where_it_was(
 
 
 def interrupted(*_: object) -> None:
-    """As Ctrl-C at this moment."""
+    """Raise KeyboardInterrupt, to simulate Ctrl-C."""
     raise KeyboardInterrupt
 
 
 @pytest.mark.parametrize("format_", [Format.MBOX, Format.MAILDIR])
-async def test_large_messages_go_round(
+async def test_large_message_round_trip(
     format_: Format, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Above what a call carries they are uploaded, among small ones and in order; an import that
-    ends between the answer and its line in the state takes none twice.
-    """
+    """Messages above the RPC size limit are uploaded in order, and once despite an interruption."""
     large = b"Subject: large\r\n\r\nFrom x\n" + hashlib.shake_128(b"x").digest(5 * 1024 * 1024)
     raws = [b"small", large, b"last\n"]
     source = tmp_path / "in"
@@ -489,8 +486,8 @@ async def test_large_messages_go_round(
         audit(shard.view, shard.bodies)
 
 
-async def test_an_import_of_the_first_release_goes_on(tmp_path: Path) -> None:
-    """It skipped messages above 3 MiB. So does the rest of it, since its steps are counted."""
+async def test_import_by_version_010_keeps_its_size_limit(tmp_path: Path) -> None:
+    """An import that version 0.1.0 began continues to skip messages above 3 MiB."""
     source = tmp_path / "in"
     source.mkdir()
     for number, size_bytes in enumerate((3, MESSAGE_MAX_BYTES + 1, 4)):
@@ -505,8 +502,10 @@ async def test_an_import_of_the_first_release_goes_on(tmp_path: Path) -> None:
             assert report.skipped == [f"1.eml: larger than {MESSAGE_MAX_BYTES} bytes"]
 
 
-async def test_records_that_cannot_go_in_are_skipped(tmp_path: Path) -> None:
-    """One that the store refuses is told by name, and its neighbours are imported."""
+async def test_rejected_message_is_skipped(tmp_path: Path) -> None:
+    """A message that the store rejects is reported by name, and the rest of its batch is
+    imported.
+    """
     source = tmp_path / "in"
     source.mkdir()
     lines = []
@@ -526,9 +525,10 @@ async def test_records_that_cannot_go_in_are_skipped(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("format_", list(Format))
-async def test_an_export_goes_on_where_it_was(format_: Format, tmp_path: Path) -> None:
-    """Broken off after the mail and before the index, or with half a message written, it writes
-    each message once; what came since is added.
+async def test_interrupted_export_resumes(format_: Format, tmp_path: Path) -> None:
+    """An interrupted export resumes, writes each message once and adds newer messages.
+
+    The interruption may leave a truncated index or a half-written message.
     """
     async with running() as (node, _), client_of(port_of(node)) as mail:
         await mail.create_account(ALICE)
@@ -555,8 +555,8 @@ async def test_an_export_goes_on_where_it_was(format_: Format, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("format_", list(Format))
-async def test_an_export_is_for_its_owner_only(format_: Format, tmp_path: Path) -> None:
-    """So is what an import notes beside its source."""
+async def test_export_is_readable_only_by_its_owner(format_: Format, tmp_path: Path) -> None:
+    """The files of an export, and the state file of an import, are readable only by their owner."""
     async with running() as (node, _), client_of(port_of(node)) as mail:
         await mail.create_account(ALICE)
         work = await mail.create_mailbox(ALICE, "Work")
@@ -569,8 +569,8 @@ async def test_an_export_is_for_its_owner_only(format_: Format, tmp_path: Path) 
     assert not readable_by_others(tmp_path / "in")
 
 
-async def test_a_damaged_message_is_skipped_in_an_export(tmp_path: Path) -> None:
-    """It is told by its id, and the rest is exported."""
+async def test_corrupt_message_is_skipped_in_an_export(tmp_path: Path) -> None:
+    """An export reports a corrupt message by its ID and exports the others."""
     async with running() as (node, _), client_of(port_of(node)) as mail:
         await mail.create_account(ALICE)
         stored_now = await mail.append(ALICE, [b"good", b"bad", b"good too"])

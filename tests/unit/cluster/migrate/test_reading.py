@@ -1,4 +1,4 @@
-"""Mail as other programs leave it: what an import finds in their files."""
+"""Reading the files that other mail software has written as an import source."""
 
 import bz2
 import gzip
@@ -24,7 +24,7 @@ WHEN_MS = 1_183_537_800_000
 
 
 def mail(subject: str, more: str = "", text: str = "Text\n") -> str:
-    """A message with what mail programs look for."""
+    """Return a message with the common header fields. `more` holds additional header lines."""
     return (
         f"From: kim@example.net\nTo: lee@example.net\nSubject: {subject}\n"
         f"Date: Wed, 4 Jul 2007 08:29:00 +0000\n{more}\n{text}"
@@ -32,13 +32,13 @@ def mail(subject: str, more: str = "", text: str = "Text\n") -> str:
 
 
 def boxed(*messages: str) -> str:
-    """An mbox."""
+    """Return the content of an mbox file with the given messages."""
     return "".join(f"{ASCTIME}\n{each}\n" for each in messages)
 
 
 @dataclass
 class Found:
-    """What a source has: messages by the path of their folder, and what is left out."""
+    """The content of an import source: its messages by folder path, and its skipped items."""
 
     messages: dict[str, list[Message]]
     left_out: list[LeftOut]
@@ -55,14 +55,14 @@ class Found:
 
 
 def raw_of(message: Message) -> str:
-    """Its bytes, as text."""
+    """Return the bytes of a source message as text."""
     raw = message.read()
     assert raw is not None
     return raw.decode("utf-8", "surrogateescape")
 
 
 def read(path: Path) -> Found:
-    """What an import finds there."""
+    """Read everything that an import finds at a path."""
     found = Found({}, [])
     for each in Files(path, MAX):
         match each:
@@ -76,7 +76,7 @@ def read(path: Path) -> Found:
 
 
 def write(path: Path, content: str | bytes) -> Path:
-    """A file, with the folders above it."""
+    """Write a file, creating its parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
     return path
@@ -103,8 +103,8 @@ def write(path: Path, content: str | bytes) -> Path:
         ("From ", None),
     ],
 )
-def test_separators_of_many_forms(tmp_path: Path, line: str, received_ms: int | None) -> None:
-    """Each begins a message, and its date is when that was received: UTC without a zone."""
+def test_separator_formats(tmp_path: Path, line: str, received_ms: int | None) -> None:
+    """Each separator format starts a message and gives its received date, by default in UTC."""
     path = write(tmp_path / "in.mbox", f"{line}\n{mail('one')}\n{line}\n{mail('two')}\n")
     found = read(path)
     assert found.subjects() == {"INBOX": ["one", "two"]}
@@ -113,7 +113,7 @@ def test_separators_of_many_forms(tmp_path: Path, line: str, received_ms: int | 
 
 
 def test_text_that_looks_like_a_separator(tmp_path: Path) -> None:
-    """Lines that begin with From are text, unless a header follows them."""
+    """A line that starts with "From " is body text unless a header follows it."""
     text = "Dear Lee,\n\nFrom Monday on 10:00 is the time.\n\nFrom Kim\nNote: not mail\n"
     text += "\nFrom Monday 5 Mar 2012 10:00 we are closed.\nSorry.\n"
     path = write(tmp_path / "in.mbox", boxed(mail("one", text=text)))
@@ -121,9 +121,7 @@ def test_text_that_looks_like_a_separator(tmp_path: Path) -> None:
 
 
 def test_dialects(tmp_path: Path) -> None:
-    """Quoting is taken off (mboxo, mboxrd). Where the text is counted instead, nothing was quoted
-    (mboxcl2); a count that is wrong is not believed.
-    """
+    """Quoting is removed (mboxo, mboxrd) unless a correct Content-Length indicates mboxcl2."""
     quoted = boxed(mail("one", text=">From me\n>>From you\n"))
     assert raw_of(read(write(tmp_path / "rd.mbox", quoted)).only()).endswith(
         "\nFrom me\n>From you\n"
@@ -150,15 +148,19 @@ def test_dialects(tmp_path: Path) -> None:
     ],
     ids=["byte-order mark", "empty lines first", "UTF-16", "old Mac", "cut end", "joined"],
 )
-def test_an_mbox_that_was_saved_again(tmp_path: Path, change) -> None:  # type: ignore[no-untyped-def]
-    """The same messages, with the same bytes."""
+def test_mbox_with_altered_encoding(tmp_path: Path, change) -> None:  # type: ignore[no-untyped-def]
+    """An mbox file yields the same messages after an editor changed its encoding or line
+    endings.
+    """
     content = change(boxed(mail("é"), mail("two")))
     found = read(write(tmp_path / "IN.MBOX", content)).messages["INBOX"]
     assert [raw_of(each) for each in found[:2]] == [mail("é"), mail("two")]
 
 
 def test_windows_line_ends(tmp_path: Path) -> None:
-    """The message ends with its own line end, and without that of the mbox."""
+    """A message in a CRLF mbox file keeps its own last line ending, but not the file's empty
+    line.
+    """
     text = boxed(mail("one"), mail("two")).replace("\n", "\r\n")
     found = read(write(tmp_path / "in.mbox", text)).messages["INBOX"]
     assert [raw_of(each) for each in found] == [
@@ -180,13 +182,13 @@ def test_windows_line_ends(tmp_path: Path) -> None:
     ],
 )
 def test_flags_in_headers(tmp_path: Path, fields: str, keywords: str) -> None:
-    """As mutt, Dovecot and Thunderbird write them."""
+    """Flags are read from the header fields that mutt, Dovecot and Thunderbird write."""
     found = read(write(tmp_path / "in.mbox", boxed(mail("one", fields)))).only()
     assert " ".join(found.keywords) == keywords
 
 
-def test_what_programs_do_not_show(tmp_path: Path) -> None:
-    """Mail that was deleted in Thunderbird, and Pine's own notes, are passed over and told."""
+def test_hidden_messages_are_skipped(tmp_path: Path) -> None:
+    """Messages deleted in Thunderbird and Pine's internal data are reported and not imported."""
     pine = (
         "From MAILER-DAEMON Wed Jul  4 08:30:00 2007\nFrom: Mail System Internal Data <a@b>\n"
         "Subject: DON'T DELETE THIS MESSAGE -- FOLDER INTERNAL DATA\nX-IMAP: 1183537800 00002\n"
@@ -201,8 +203,8 @@ def test_what_programs_do_not_show(tmp_path: Path) -> None:
     ]
 
 
-def test_labels_of_gmail_are_mailboxes(tmp_path: Path) -> None:
-    """Also translated and encoded ones. A message with two is one message in two mailboxes."""
+def test_gmail_labels_become_mailboxes(tmp_path: Path) -> None:
+    """Gmail labels, including localized and encoded ones, become mailboxes that share messages."""
     labels = {
         "one": "Inbox,Unread,Category Updates",
         "two": "Sent,Work/2007",
@@ -229,8 +231,8 @@ def test_labels_of_gmail_are_mailboxes(tmp_path: Path) -> None:
     assert found.messages["Archive"][0].keywords == ("$important", "$seen")
 
 
-def test_a_folder_of_thunderbird(tmp_path: Path) -> None:
-    """Files without a suffix, and what is below them in .sbd; an empty one is an empty mailbox."""
+def test_thunderbird_profile(tmp_path: Path) -> None:
+    """Thunderbird's mbox files and .sbd directories become mailboxes, even if they are empty."""
     write(tmp_path / "Inbox", boxed(mail("one")))
     write(tmp_path / "Inbox.msf", '// <!-- <mdb:mork:z v="1.4"/> -->')
     write(tmp_path / "Trash", "")
@@ -252,7 +254,7 @@ def test_a_folder_of_thunderbird(tmp_path: Path) -> None:
 
 
 def deliver(folder: Path, name: str, subject: str) -> Path:
-    """A message in a Maildir; its file has the time of its name."""
+    """Write a message file into a Maildir, with the timestamp in its name as its mtime."""
     path = write(folder / name, mail(subject))
     when_s = int(path.name.partition(".")[0])
     os.utime(path, (when_s, when_s))
@@ -279,15 +281,15 @@ def deliver(folder: Path, name: str, subject: str) -> Path:
         "mbsync Legacy",
     ],
 )
-def test_layouts_of_maildirs(tmp_path: Path, layout: list[str], paths: list[str]) -> None:
-    """Each folder is a mailbox, by its decoded name."""
+def test_maildir_layouts(tmp_path: Path, layout: list[str], paths: list[str]) -> None:
+    """In every Maildir layout, each folder becomes a mailbox with its decoded name."""
     for number, folder in enumerate(layout):
         deliver(tmp_path / folder / "cur", f"118353780{number}.M1P1.host:2,S", folder)
     assert sorted(read(tmp_path).messages) == sorted(paths)
 
 
-def test_what_dovecot_keeps_beside_the_messages(tmp_path: Path) -> None:
-    """Keywords by their letters; UIDs, which give the order; a letter without a name is told."""
+def test_dovecot_metadata_files(tmp_path: Path) -> None:
+    """Dovecot's keywords and UID order are read, and an undefined keyword letter is reported."""
     deliver(tmp_path / "cur", "1183537800.M1P1.host,S=120,W=125:2,FSab", "second")
     deliver(tmp_path / "new", "1183537801.M2P1.host", "first")
     deliver(tmp_path / "cur", "1183537802.M3P1.host:2,Tz", "third")
@@ -307,8 +309,8 @@ def test_what_dovecot_keeps_beside_the_messages(tmp_path: Path) -> None:
     assert ["z" in each.why for each in found.left_out] == [True]
 
 
-def test_what_courier_and_mbsync_keep(tmp_path: Path) -> None:
-    """Keywords in a list, UIDs in another file or in the names."""
+def test_courier_and_mbsync_metadata(tmp_path: Path) -> None:
+    """Courier's keyword list and UID database, and mbsync's UIDs in file names, are read."""
     courier, mbsync = tmp_path / "courier", tmp_path / "mbsync"
     deliver(courier / "cur", "1183537800.M1P1.host:2,S", "one")
     write(courier / "courierimapkeywords" / ":list", "Travel\nWork\n\n1183537800.M1P1.host:1\n")
@@ -320,16 +322,16 @@ def test_what_courier_and_mbsync_keep(tmp_path: Path) -> None:
     assert (other.uid, other.folder.uid_validity) == (4, 88)
 
 
-def test_when_a_message_in_a_maildir_was_received(tmp_path: Path) -> None:
-    """The file's time, as Dovecot has it; after a copy that lost it, the time in the name."""
+def test_received_date_in_maildir(tmp_path: Path) -> None:
+    """The received date is the file's mtime, or the time in its name if a copy reset the mtime."""
     copied = write(tmp_path / "cur" / "1183537800.M1P1.host:2,S", mail("one"))
     assert read(tmp_path).only().received_ms == WHEN_MS
     os.utime(copied, (1_000_000_000, 1_000_000_000))
     assert read(tmp_path).only().received_ms == 1_000_000_000_000
 
 
-def test_a_message_that_is_read_meanwhile(tmp_path: Path) -> None:
-    """It moves from new to cur, and is found there. One that was deleted is none."""
+def test_maildir_file_renamed_during_import(tmp_path: Path) -> None:
+    """A file that moves from new to cur after the listing is found. A deleted one reads as None."""
     path = deliver(tmp_path / "new", "1183537800.M1P1.host", "one")
     found = read(tmp_path).only()
     (tmp_path / "cur").mkdir()
@@ -341,7 +343,7 @@ def test_a_message_that_is_read_meanwhile(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["1.M1P1.host;2,S", "1.M1P1.host!2,S", "1.M1P1.host_2,S"])
 def test_names_without_a_colon(tmp_path: Path, name: str) -> None:
-    """File systems of Windows have none."""
+    """Maildir flags are also read after the separators that replace the colon on Windows."""
     write(tmp_path / "cur" / name, mail("one"))
     assert read(tmp_path).only().keywords == ("$seen",)
 
@@ -350,7 +352,7 @@ def test_names_without_a_colon(tmp_path: Path, name: str) -> None:
 
 
 def emlx(raw: str, flags: int) -> bytes:
-    """A message as Apple Mail stores it."""
+    """Return the content of an Apple Mail .emlx file for a message."""
     properties = (
         "<key>date-received</key><integer>1183537800</integer>"
         f"<key>flags</key><integer>{flags}</integer>"
@@ -361,8 +363,8 @@ def emlx(raw: str, flags: int) -> bytes:
     ).encode()
 
 
-def test_folders_of_apple_mail(tmp_path: Path) -> None:
-    """Exported ones have an mbox in them; those of the library have .emlx files somewhere below."""
+def test_apple_mail_folders(tmp_path: Path) -> None:
+    """Both exported Apple Mail folders (mbox) and those in its library (.emlx) are read."""
     write(tmp_path / "Work.mbox" / "mbox", boxed(mail("one")))
     write(tmp_path / "Work.mbox" / "table_of_contents", b"\0\1")
     account = tmp_path / "library" / "A1B2"
@@ -381,8 +383,11 @@ def test_folders_of_apple_mail(tmp_path: Path) -> None:
     assert (old.keywords, old.deleted) == (("$flagged",), True)
 
 
-def test_attachments_that_apple_mail_keeps_apart(tmp_path: Path) -> None:
-    """They are put in again. One that is not there is told, and the rest of the message comes."""
+def test_detached_apple_mail_attachments(tmp_path: Path) -> None:
+    """Detached attachments are reinserted.
+
+    If one is missing, that is reported and the rest is read.
+    """
     text = (
         "--x\nContent-Type: text/plain\n\nHello\n--x\nContent-Type: application/pdf\n"
         "Content-Transfer-Encoding: base64\nX-Apple-Content-Length: 8\n\n\n--x--\n"
@@ -398,8 +403,8 @@ def test_attachments_that_apple_mail_keeps_apart(tmp_path: Path) -> None:
     assert not found.left_out
 
 
-def test_a_tree_of_messages(tmp_path: Path) -> None:
-    """Folders are mailboxes, also one called new. Without a suffix, a header tells a message."""
+def test_directory_tree_of_messages(tmp_path: Path) -> None:
+    """Directories become mailboxes, and a file without a suffix is recognized by its header."""
     write(tmp_path / "a.eml", b"\xef\xbb\xbf" + mail("one").encode())
     write(tmp_path / "new" / "B.EML", mail("two").encode("utf-16"))
     write(tmp_path / "Work" / "17", mail("three"))
@@ -408,11 +413,11 @@ def test_a_tree_of_messages(tmp_path: Path) -> None:
     assert raw_of(found.messages["new"][0]) == mail("two")
 
 
-# ---- what is no mail -----------------------------------------------------------------------------
+# ---- Files that are not mail ---------------------------------------------------------------------
 
 
-def test_files_that_are_no_mail_are_told(tmp_path: Path) -> None:
-    """With what is in them. Those that may hold mail are missed, the others are not."""
+def test_unrecognized_files_are_reported(tmp_path: Path) -> None:
+    """Unrecognized files are described, and count as lost only if they may contain mail."""
     write(tmp_path / "a.eml", mail("one"))
     write(tmp_path / "old.mbox", "Dear diary")
     write(tmp_path / "Outlook.pst", b"!BDN\0")
@@ -427,8 +432,8 @@ def test_files_that_are_no_mail_are_told(tmp_path: Path) -> None:
     assert "Outlook" in found["Outlook.pst"].why
 
 
-def test_a_source_without_mail(tmp_path: Path) -> None:
-    """The error tells what was seen there."""
+def test_source_without_mail(tmp_path: Path) -> None:
+    """The error for a source without mail describes what was found instead."""
     write(tmp_path / "takeout.zip", b"PK\x03\x04")
     assert [each.lost for each in read(tmp_path).left_out] == [True]
     with pytest.raises(CorpusError) as told:
@@ -452,12 +457,12 @@ def test_a_source_without_mail(tmp_path: Path) -> None:
     ],
 )
 def test_roles_by_names(name: str, role: MailboxRole) -> None:
-    """In the languages of mail programs; only at the top or right below the inbox."""
+    """Localized folder names imply a role, but only at the top level or directly below INBOX."""
     assert folders.role_of((name,)) is folders.role_of(("INBOX", name)) is role
     assert folders.role_of(("Work", name)) is MailboxRole.NONE
 
 
-# ---- what is easily missed -----------------------------------------------------------------------
+# ---- Edge cases ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -477,7 +482,7 @@ def test_roles_by_names(name: str, role: MailboxRole) -> None:
     ],
 )
 def test_mail_under_awkward_names(tmp_path: Path, files: list[str], paths: list[str]) -> None:
-    """Each message is found, under a key of its own."""
+    """Messages under ambiguous file or directory names are all found, each with a unique key."""
     for number, name in enumerate(files):
         write(tmp_path / name, mail(str(number)) if ".x" in name else boxed(mail(str(number))))
     found = read(tmp_path)
@@ -492,7 +497,7 @@ def test_mail_under_awkward_names(tmp_path: Path, files: list[str], paths: list[
     ids=["gz", "bz2", "xz", "zstd"],
 )
 def test_a_compressed_maildir(tmp_path: Path, pack: Callable[[bytes], bytes]) -> None:
-    """As Dovecot leaves it. One that is cut off is told."""
+    """Maildir files that Dovecot compressed are read, and a truncated one raises an error."""
     packed = pack(mail("one").encode())
     write(tmp_path / "cur" / "1.x", packed)
     assert raw_of(read(tmp_path).only()) == mail("one")
@@ -511,14 +516,17 @@ def test_a_compressed_maildir(tmp_path: Path, pack: Callable[[bytes], bytes]) ->
     ],
 )
 def test_mail_that_cannot_be_read(tmp_path: Path, name: str, content: bytes, cause: str) -> None:
-    """It is missed, and the cause is named."""
+    """A file in an unsupported or corrupt mail format is reported as lost, with the cause."""
     write(tmp_path / name, content)
     [told] = read(tmp_path).left_out
     assert (told.lost, cause in told.why) == (True, True)
 
 
-def test_quoting_is_of_the_whole_file(tmp_path: Path) -> None:
-    """One message shows that nothing is quoted. A guess is told, and can be overruled."""
+def test_dialect_applies_to_the_whole_file(tmp_path: Path) -> None:
+    """One unquoted message marks a whole file as mboxcl2.
+
+    A guess is reported and can be overridden.
+    """
     raws = [mail("a", f"Content-Length: {len(text)}\n", text) for text in (">From a\n", "From b\n")]
     path = write(tmp_path / "in", boxed(*raws))
     assert list(map(raw_of, read(path).messages["INBOX"])) == raws
@@ -529,15 +537,15 @@ def test_quoting_is_of_the_whole_file(tmp_path: Path) -> None:
     assert raw_of(message) == mail("a", text="From a\n>>From b\n")
 
 
-def test_one_folder_of_thunderbird(tmp_path: Path) -> None:
-    """Those in it come along."""
+def test_single_thunderbird_folder(tmp_path: Path) -> None:
+    """Importing one Thunderbird folder file also imports its subfolders."""
     write(tmp_path / "Work.sbd" / "2007", boxed(mail("two")))
     found = read(write(tmp_path / "Work", boxed(mail("one"))))
     assert found.subjects() == {"Work": ["one"], "Work/2007": ["two"]}
 
 
-def test_flags_and_subscriptions_in_other_places(tmp_path: Path) -> None:
-    """Flags of a file in new, keywords that Courier has not listed yet, Dovecot's subscriptions."""
+def test_less_common_maildir_metadata(tmp_path: Path) -> None:
+    """Flags of files in new, Courier's pending keywords and Dovecot's subscriptions are read."""
     write(tmp_path / ".A.B" / "new" / "1.x:2,F", mail("one"))
     write(tmp_path / ".A.B" / "courierimapkeywords" / ".39451.1.x", "Travel\n")
     (tmp_path / ".C" / "cur").mkdir(parents=True)

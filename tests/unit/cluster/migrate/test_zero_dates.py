@@ -1,4 +1,4 @@
-"""An internal date of 1970-01-01 is a date, and never means that none was given."""
+"""An internal date of 1970-01-01 is a real date, and never means that no date was given."""
 
 import datetime as dt
 import os
@@ -19,13 +19,13 @@ MAIL = b"From: a@example.org\nDate: Mon, 2 Feb 2015 10:00:00 +0000\nSubject: old
 
 
 async def dates_of(mail: AsyncClient) -> list[int]:
-    """Returns the internal dates in the INBOX."""
+    """Return the internal dates of the messages in the INBOX."""
     return [each.internal_time_ms async for each in mail.iter_messages(ALICE)]
 
 
 @pytest.mark.parametrize(("level", "stored_ms"), [(3, 1), (4, 0)])
-async def test_the_client_stores_it(tmp_path: Path, level: int, stored_ms: int) -> None:
-    """In every way that mail comes in; below level 4 it is one millisecond late."""
+async def test_client_stores_epoch_date(tmp_path: Path, level: int, stored_ms: int) -> None:
+    """Deliveries and appends keep an internal date of 0, or 1 ms below feature level 4."""
     async with (
         one_node(tmp_path, level) as address,
         AsyncClient(address, insecure=True) as mail,
@@ -37,8 +37,10 @@ async def test_the_client_stores_it(tmp_path: Path, level: int, stored_ms: int) 
         assert await dates_of(mail) == [stored_ms] * 4
 
 
-async def test_an_import_keeps_it(client: AsyncClient, tmp_path: Path) -> None:
-    """From the time of a Maildir file, an mbox separator and the Date field."""
+async def test_import_keeps_epoch_date(client: AsyncClient, tmp_path: Path) -> None:
+    """An import keeps a date of 0 from a Maildir file's mtime, an mbox separator or a Date
+    field.
+    """
     (tmp_path / "Maildir/cur").mkdir(parents=True)
     (tmp_path / "Maildir/cur/0.a.host:2,").write_bytes(MAIL)
     os.utime(tmp_path / "Maildir/cur/0.a.host:2,", (0, 0))
@@ -49,7 +51,7 @@ async def test_an_import_keeps_it(client: AsyncClient, tmp_path: Path) -> None:
     assert await dates_of(client) == [0, 0, 0]
 
 
-def test_an_exported_file_has_it(tmp_path: Path) -> None:
-    """Dovecot takes the time of the file for the internal date."""
+def test_exported_file_has_epoch_mtime(tmp_path: Path) -> None:
+    """An exported file gets an mtime of 0, which Dovecot uses as the internal date."""
     write_file(tmp_path / "message", MAIL, tmp_path / "temporary", 0)
     assert (tmp_path / "message").stat().st_mtime == 0
