@@ -108,7 +108,7 @@ def test_mbox_round_trip(raws: list[bytes]) -> None:
 
 @given(RAW)
 def test_quoting_can_be_undone(raw: bytes) -> None:
-    """mboxrd quoting is reversible, and leaves no line that starts with "From "."""
+    """The mboxrd quoting is reversible, and leaves no line that starts with "From "."""
     quoted = mailfiles.quoted(raw)
     assert mailfiles.unquoted(quoted) == raw
     assert not any(line.startswith(b"From ") for line in quoted.split(b"\n"))
