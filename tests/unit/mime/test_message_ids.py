@@ -1,4 +1,4 @@
-"""Which messages another one answers, as mail programs have written it."""
+"""Parsing the message IDs in In-Reply-To and References, as various mail clients write them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DATE = '"Fri, 5 Jun 2009 09:30:00 +0200"'
         ("<1@x.org> <2@x.org>", "1@x.org 2@x.org"),
         ("<1@x.org>,\t<2@x.org>", "1@x.org 2@x.org"),
         ("1@x.org", "1@x.org"),
-        # exmh and MH, Gnus, elm, Emacs, Z-Mail
+        # These forms come from exmh and MH, Gnus, elm, Emacs and Z-Mail.
         (f"Message from Eve Dow <eve@x.org> of {DATE}. <1@x.org>", "1@x.org"),
         (f"Message from Eve Dow <eve@x.org> of {DATE}.", ""),
         (f"Your message of {DATE}. <morning@x.org>", "morning@x.org"),
@@ -29,7 +29,7 @@ DATE = '"Fri, 5 Jun 2009 09:30:00 +0200"'
         ("Eve Dow <eve@x.org>", ""),
         ("eve@x.org", ""),
         ("eve@x.org (Eve Dow)", ""),
-        # encoded
+        # These IDs are encoded or folded.
         ("=?utf-8?q?=3C1=40x=2Eorg=3E?=", "1@x.org"),
         ("=?us-ascii?Q?=3C1=40x=2E?=\n =?us-ascii?Q?org=3E?=", "1@x.org"),
         ("&lt;1@x.org&gt;", "1@x.org"),
@@ -39,21 +39,21 @@ DATE = '"Fri, 5 Jun 2009 09:30:00 +0200"'
         ("", ""),
     ],
 )
-def test_what_is_answered(value: str, ids: str) -> None:
-    """The message ids that an In-Reply-To has, and no address of a person."""
+def test_in_reply_to_formats(value: str, ids: str) -> None:
+    """Parsing In-Reply-To yields its message IDs, but not the address of a person."""
     assert answered(value) == ids.split()
 
 
 def test_ids_of_other_fields() -> None:
-    """All of them; a phrase in < > is none."""
+    """Parsing References or Message-ID yields all IDs, but not a phrase in angle brackets."""
     assert ids_of("<a@x.org> <b@x.org>") == ["a@x.org", "b@x.org"]
     assert ids_of("<your mail> <odd>") == ["odd"]
     assert ids_of("a@x.org") == ["a@x.org"]
     assert ids_of("of yesterday") == []
 
 
-def test_who_is_answered_is_no_message() -> None:
-    """An address that the mail goes to is no id, though it stands where one belongs."""
+def test_recipient_address_is_not_a_message_id() -> None:
+    """The address of a recipient is removed from the In-Reply-To and References IDs."""
     header = "From: Ann <ann@x.org>\nTo: Eve Dow <Eve7@x.org>\n"
     derived = derive(f"{header}In-Reply-To: <eve7@x.org> <1@x.org>\n\n".encode())
     assert list(derived.envelope.in_reply_to) == ["1@x.org"]
@@ -61,8 +61,8 @@ def test_who_is_answered_is_no_message() -> None:
     assert list(derived.references) == ["0@x.org", "1@x.org"]
 
 
-async def test_answers_to_one_person_stay_apart() -> None:
-    """Each joins the thread of the message that it answers, encoded as its id may be."""
+async def test_replies_to_one_person_stay_in_separate_threads() -> None:
+    """Each reply joins the thread of its parent message, however the parent's ID is encoded."""
     answers = (
         f"Message from Eve Dow <eve@x.org> of {DATE}. <{{}}@x.org>",
         "=?utf-8?q?=3C{}=40x=2Eorg=3E?=",

@@ -1,4 +1,4 @@
-"""What a search sees of a message: its text as people read it."""
+"""Searches see the text of a message as a user would read it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MIB = 1024 * 1024
 
 
 def matches(raw: bytes, asked: Filter) -> bool:
-    """As a search does it: the text is read only where nothing else decides."""
+    """Return whether a message matches a filter, reading its text only if that is necessary."""
     compiler = filters.Compiler(0, lambda *_: None, lambda _: None)
     test = compiler.compile(asked)
     record = record_pb2.MessageRecord(derived=derive(raw).SerializeToString())
@@ -36,12 +36,12 @@ def matches(raw: bytes, asked: Filter) -> bool:
 
 
 def mail(kind: str, body: str | bytes, encoding: str = "8bit") -> bytes:
-    """One part of that Content-Type."""
+    """Return a single-part message with the given Content-Type, body and transfer encoding."""
     content = body if isinstance(body, bytes) else body.encode()
     return f"Content-Type: {kind}\nContent-Transfer-Encoding: {encoding}\n\n".encode() + content
 
 
-# ---- text
+# ---- Plain text ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -78,8 +78,12 @@ def mail(kind: str, body: str | bytes, encoding: str = "8bit") -> bytes:
     ],
     ids=["blanks", "line ends", "cjk", "soft breaks", "flowed", "delsp", "no charset", "report"],
 )
-def test_text_is_found_as_it_is_read(raw: bytes, found: list[str], missed: list[str]) -> None:
-    """Words are whole, whatever they were broken by; a blank that is asked for counts."""
+def test_words_are_found_across_line_breaks(
+    raw: bytes, found: list[str], missed: list[str]
+) -> None:
+    """Words are found despite soft line breaks and wrapping, and spaces in a query are
+    significant.
+    """
     assert [each for each in found if not matches(raw, text(BODY, each))] == []
     assert [each for each in missed if matches(raw, text(BODY, each))] == []
 
@@ -103,8 +107,8 @@ FOOTER = b"_______________\nchess club mailing list\nclub@example.org\n"
     ],
     ids=["footer", "odd footer", "banner", "two", "cr", "cut", "cut at one", "short", "empty"],
 )
-def test_base64_with_more_than_base64(body: bytes, found: str) -> None:
-    """What lists and gateways put behind or before it hides nothing, and is found itself."""
+def test_base64_surrounded_by_plain_text(body: bytes, found: str) -> None:
+    """A base64 body and the plain footer or banner that was added to it are both searchable."""
     raw = mail("text/plain; charset=utf-8", body, "base64")
     assert [e for e in found.split(", ") if e and not matches(raw, text(BODY, e))] == []
 
@@ -129,33 +133,33 @@ def test_base64_with_more_than_base64(body: bytes, found: str) -> None:
         (f"&#{'9' * 5_000};x", "x"),
     ],
 )
-def test_html_is_read_as_it_is_shown(source: str, read: str) -> None:
-    """Words are whole across tags within them, and apart where lines are."""
+def test_html_text_matches_rendered_text(source: str, read: str) -> None:
+    """Inline HTML tags do not split words, and block tags do."""
     assert html_text.text_of(source).split() == read.split()
 
 
-def test_a_number_of_thousands_of_digits() -> None:
-    """Python refuses to read it: such a mail is stored and found as any other."""
+def test_huge_numeric_character_reference() -> None:
+    """A character reference with more digits than Python will parse does not break the search."""
     assert matches(mail("text/html", f"&#{'9' * 5_000};hello"), text(BODY, "hello"))
 
 
-def test_html_in_its_own_charset() -> None:
-    """The one that it names, where the header names none."""
+def test_charset_from_html_meta_tag() -> None:
+    """HTML is decoded in the charset of its meta tag if the header declares none."""
     raw = b"<meta content='text/html; charset=windows-1251'><p>" + "Привет".encode("cp1251")
     assert matches(mail("text/html", raw), text(BODY, "привет"))
 
 
-def test_html_of_very_many_tags(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Behind the first of them text is still found."""
+def test_text_beyond_the_tag_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """HTML text after the limit on the number of tags is still extracted."""
     monkeypatch.setattr(html_text, "TAGS_MAX", 3)
     assert html_text.text_of("<b>a</b>b<i>c</i>d<p>e").split() == ["ab", "c", "d", "e"]
 
 
-# ---- parts
+# ---- MIME parts ----------------------------------------------------------------------------------
 
 
 def test_text_in_deeply_nested_parts() -> None:
-    """A mail that was forwarded forty times, once in base64, is searched to its core."""
+    """The innermost text of a message that was forwarded forty times, once in base64, is found."""
     raw = mail("text/plain", "the core").replace(b"Content-Type", b"Subject: seed\nContent-Type", 1)
     for number in range(40):
         if number == 20:
@@ -168,19 +172,21 @@ def test_text_in_deeply_nested_parts() -> None:
     assert not matches(raw, text(BODY, "fwd39"))
 
 
-def test_names_of_files() -> None:
-    """Are in header fields: of the whole message, and of none in particular."""
+def test_attachment_file_names() -> None:
+    """The file name of an attachment is found by a search of the whole message, but not of the
+    body.
+    """
     part = b"--b\nContent-Type: application/pdf; name*=utf-8''B%C3%BCcher.pdf\n\nx\n"
     raw = b"Content-Type: multipart/mixed; boundary=b\n\n" + part + b"--b--\n"
     assert matches(raw, text(WHOLE, "bucher.pdf"))
     assert not matches(raw, text(BODY, "bucher.pdf"))
 
 
-# ---- header fields
+# ---- Header fields -------------------------------------------------------------------------------
 
 
 def test_all_recipients_are_found() -> None:
-    """Also those that the envelope has no room for, as they stand or as they are shown."""
+    """Recipients beyond the limit of the envelope are found by address and by display name."""
     people = ",\r\n ".join(f'"Bee, Ann {n}" <ann{n}@example.org>' for n in range(250))
     raw = f"Subject: many\r\nTo: {people}\r\nCc: last@example.org\r\n\r\nx".encode()
     for who in ("ann0@", "ann99@", "ann100@", "ann249@example.org", "Bee, Ann 249 <ann249@"):
@@ -204,14 +210,14 @@ def test_all_recipients_are_found() -> None:
     ],
 )
 def test_a_folded_subject(subject: str) -> None:
-    """Is found as it is shown: blanks are one blank."""
+    """A folded or encoded subject is found as it is displayed, with whitespace collapsed."""
     raw = f"Subject: {subject}\r\n\r\nx".encode()
     assert matches(raw, text(SUBJECT, "lunch on friday"))
     assert matches(raw, text(WHOLE, "lunch on friday"))
     assert not matches(raw, text(SUBJECT, "lunch on fri "))
 
 
-# ---- what it may cost
+# ---- Resource limits -----------------------------------------------------------------------------
 
 
 @pytest.mark.timeout(60)
@@ -235,8 +241,10 @@ def test_a_folded_subject(subject: str) -> None:
     ],
     ids=range(11),
 )
-def test_hostile_mail_costs_a_bounded_time(raw: bytes) -> None:
-    """The largest that is looked at, made to be slow: seconds of another thread at most."""
+def test_worst_case_messages_take_bounded_cpu_time(raw: bytes) -> None:
+    """Extracting text from a worst-case message of the maximum size takes bounded CPU and
+    memory.
+    """
     began_s = time.thread_time()
     read = message_text.text_of(raw)
     assert time.thread_time() - began_s < 8

@@ -1,4 +1,4 @@
-"""Headers as mail programs of forty years wrote them."""
+"""Parsing the nonstandard headers that mail clients have written over the decades."""
 
 import base64
 import time
@@ -12,12 +12,12 @@ from mailraft.v1 import message_pb2
 
 
 def envelope(*lines: str | bytes, end: bytes = b"\r\n") -> message_pb2.Envelope:
-    """Of a mail with these lines and a text."""
+    """Return the envelope of a message with the given header lines."""
     parts = [each.encode() if isinstance(each, str) else each for each in lines]
     return derive(end.join([*parts, b"", b"text"])).envelope
 
 
-# ---- charsets
+# ---- Charsets ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -30,13 +30,13 @@ def envelope(*lines: str | bytes, end: bytes = b"\r\n") -> message_pb2.Envelope:
         ("x-mac-cyrillic", "mac-cyrillic", "Доброе утро"),
         ("ISO_8859-2:1987", "iso8859-2", "Dzień dobry"),
         ("latin2", "iso8859-2", "Dzień dobry"),
-        ("ISO-8859-1", "cp1252", "“10 €”"),  # windows-1252 is meant
+        ("ISO-8859-1", "cp1252", "“10 €”"),  # The sender means windows-1252.
         ("ANSI_X3.4-1968", "utf-8", "Grüße"),
         ("iso-8859-8-e", "iso8859-8", "בוקר טוב"),
         ("logical", "iso8859-8", "בוקר טוב"),
         ("IBM437", "cp437", "Grüße"),
         ("cp00858", "cp858", "10 €"),
-        ("GB2312", "gbk", "朱镕基"),  # the second character is not in GB 2312
+        ("GB2312", "gbk", "朱镕基"),  # The second character is not in GB 2312.
         ("euc-cn", "gbk", "早上好"),
         ("hz-gb-2312", "hz", "早上好"),
         ("x-euc-jp", "euc_jp", "おはよう"),
@@ -51,29 +51,29 @@ def envelope(*lines: str | bytes, end: bytes = b"\r\n") -> message_pb2.Envelope:
         ("65001", "utf-8", "Grüße"),
     ],
 )
-def test_charsets_go_by_many_names(charset: str, codec: str, text: str) -> None:
-    """Those of the WHATWG's list, of Windows' code pages and of old programs; quoted or not."""
+def test_charset_aliases(charset: str, codec: str, text: str) -> None:
+    """WHATWG labels, Windows code pages and legacy charset names are recognized, even if quoted."""
     assert charsets.text_of(text.encode(codec), charset) == text
     named = charset.strip(" '")
     word = f"=?{named}?B?{base64.b64encode(text.encode(codec)).decode()}?="
     assert encoded_words.decoded(word) == text
 
 
-def test_a_charset_nobody_knows() -> None:
-    """Text is UTF-8 if it can be, else Latin; an encoded word stays as it is."""
+def test_unknown_charset() -> None:
+    """Text in an unknown charset is read as UTF-8 or else Latin-1, and an encoded word is kept."""
     assert charsets.text_of("Grüße".encode(), "x-nobody") == "Grüße"
     assert charsets.text_of("Grüße".encode("latin-1"), "x-nobody") == "Grüße"
     assert charsets.codec_of("x" * 10_000) == charsets.codec_of("rot13") == ""
     assert encoded_words.decoded("=?x-nobody?Q?a=FC?=") == "=?x-nobody?Q?a=FC?="
 
 
-def test_half_a_character_is_no_text() -> None:
-    """UTF-7 can hold half a surrogate pair, which no reply can carry."""
+def test_unpaired_surrogate_is_replaced() -> None:
+    """An unpaired surrogate in UTF-7 is replaced, because a protobuf string cannot contain it."""
     assert charsets.text_of(b"+2AA-x", "utf-7") == "?x"
     assert envelope("Subject: =?utf-7?Q?+2AA-x?=").subject == "?x"
 
 
-# ---- encoded words
+# ---- Encoded words -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -83,9 +83,9 @@ def test_half_a_character_is_no_text() -> None:
         ("=?utf-8?Q?Ready??=", "Ready?"),
         ("=?utf-8?Q?Ready?=20Steady?= go", "Ready? Steady go"),
         ("=?utf-8?Q?two words?=", "two words"),
-        ("=?utf-8?Q?Gr=C3?= =?utf-8?Q?=BC=C3=9Fe?=", "Grüße"),  # cut within a character
+        ("=?utf-8?Q?Gr=C3?= =?utf-8?Q?=BC=C3=9Fe?=", "Grüße"),  # Split inside a character.
         ("=?utf-8?B?R3LD?==?utf-8?B?vMOfZQ==?=", "Grüße"),
-        ("=?utf-8?B?R3LDv?= =?utf-8?B?MOfZQ==?=", "Grüße"),  # and within four letters
+        ("=?utf-8?B?R3LDv?= =?utf-8?B?MOfZQ==?=", "Grüße"),  # Split inside a base64 quantum.
         ("=?utf-8?B?R3Lx?=", "Gr\ufffd"),
         ("=?utf-8?B?R3L!DvMO fZQ?=", "Grüße"),
         ("=?utf-8?B?R3LDv?=", "Gr\ufffd"),
@@ -93,12 +93,14 @@ def test_half_a_character_is_no_text() -> None:
         ("=?utf-8?Q?a?= =?x-nobody?Q?b?= =?utf-8?Q?c?=", "a=?x-nobody?Q?b?=c"),
     ],
 )
-def test_encoded_words_as_they_are_written(text: str, expected: str) -> None:
-    """With ? and blanks in them, and cut in the middle of a character."""
+def test_malformed_encoded_words(text: str, expected: str) -> None:
+    """Encoded words are decoded even if they contain "?" or spaces or are split inside a
+    character.
+    """
     assert encoded_words.decoded(text) == expected
 
 
-# ---- addresses
+# ---- Addresses -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -123,17 +125,19 @@ def test_encoded_words_as_they_are_written(text: str, expected: str) -> None:
     ],
 )
 def test_odd_addresses(text: str, expected: list[tuple[str, str, str | None]]) -> None:
-    """Without a domain, with the name behind, with specials in encoded words."""
+    """Addresses without a domain, with a trailing name or with specials in encoded words are
+    parsed.
+    """
     assert addresses.parse(text)[0][: len(expected)] == expected
 
 
 def test_an_address_without_a_domain_starts_no_group() -> None:
-    """Both have an empty host: a field tells them apart."""
+    """The field `without_host` distinguishes an address without a domain from a group marker."""
     found = envelope("To: root, Staff: a@b.c;").to_addrs
     assert [each.without_host for each in found] == [True, False, False, False]
 
 
-# ---- dates
+# ---- Dates ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -167,20 +171,22 @@ def test_an_address_without_a_domain_starts_no_group() -> None:
     ],
 )
 def test_odd_dates(text: str, expected: str | None) -> None:
-    """Zones, years and orders that are in no standard for mail, and one right time."""
+    """Dates with nonstandard zones, years and field orders are parsed to the correct time."""
     time_ms = dates.time_ms(text)
     shown = time_ms and f"{datetime.fromtimestamp(time_ms // 1000, UTC):%Y-%m-%d %H:%M}"
     assert shown == expected
 
 
-# ---- the header itself
+# ---- Header structure ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("charset", "codec"), [("iso-8859-1", "latin-1"), ("koi8-r", "koi8-r"), ("Big5", "big5")]
 )
-def test_raw_text_is_in_the_charset_of_the_mail(charset: str, codec: str) -> None:
-    """Whether the message or its first text names it; UTF-8 is known wherever it is."""
+def test_8bit_header_text_uses_the_body_charset(charset: str, codec: str) -> None:
+    """An 8-bit header value is read as UTF-8 if valid, or else in the first declared body
+    charset.
+    """
     text = {"latin-1": "Grüße", "koi8-r": "Привет", "big5": "早安"}[codec]
     lines = [b"Subject: " + text.encode(codec), "To: Ö <o@b.c>".encode()]
     read = envelope(*lines, f"Content-Type: text/plain; charset={charset}")
@@ -191,7 +197,7 @@ def test_raw_text_is_in_the_charset_of_the_mail(charset: str, codec: str) -> Non
 
 
 def test_raw_japanese_is_read() -> None:
-    """ISO-2022-JP has seven bits: only its escapes tell it from ASCII."""
+    """Unencoded ISO-2022-JP in a header is recognized by its escape sequences and decoded."""
     subject = b"Subject: " + "おはよう".encode("iso2022_jp")
     kind = "Content-Type: text/plain; charset=iso-2022-jp"
     assert envelope(subject, kind).subject == "おはよう"
@@ -210,22 +216,22 @@ def test_raw_japanese_is_read() -> None:
         [b"+OK 1234 octets"],
     ],
 )
-def test_stray_lines_end_no_header(before: list[bytes], end: bytes) -> None:
-    """Byte-order marks, separators of an mbox, and lines that were wrapped by mistake."""
+def test_stray_lines_do_not_end_the_header(before: list[bytes], end: bytes) -> None:
+    """A byte order mark, an mbox separator or a badly wrapped line does not end the header."""
     derived = derive(end.join([*before, b"Subject: Hello", b"To : a@b.c", b"", b"text"]))
     assert (derived.envelope.subject, derived.preview) == ("Hello", "text")
     assert derived.envelope.to_addrs[0].mailbox == "a"
 
 
-def test_a_text_without_the_empty_line() -> None:
-    """It begins with the first line that is no field, and is no header."""
+def test_body_without_empty_line() -> None:
+    """Without an empty line, the body starts at the first line that is not a header field."""
     derived = derive(b"Subject: Hello\nDear Bob: or Eve,\nHear: this\n\nTo: be continued\n")
     assert derived.preview == "Dear Bob: or Eve, Hear: this To: be continued"
     assert not derived.envelope.to_addrs
 
 
 def test_a_header_with_thousands_of_recipients() -> None:
-    """What stands behind them is read, and that some were left out is told."""
+    """The fields after thousands of recipients are read, and the record is marked as truncated."""
     to = ",\r\n ".join(f"Reader Number {n} <reader-{n}@example.org>" for n in range(20_000))
     derived = derive(f"To: {to}\r\nSubject: Hello\r\n\r\ntext".encode())
     assert derived.envelope.subject == "Hello"
@@ -233,7 +239,7 @@ def test_a_header_with_thousands_of_recipients() -> None:
     assert (derived.truncated, derived.preview) == (True, "text")
 
 
-# ---- what is hostile
+# ---- Worst-case input ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -258,8 +264,8 @@ def test_a_header_with_thousands_of_recipients() -> None:
         "; a*0*='" * 2_000,
     ],
 )
-def test_a_hostile_value_costs_little(value: str) -> None:
-    """A few milliseconds, wherever it stands: no reader goes over the same text again and again."""
+def test_worst_case_values_take_bounded_cpu_time(value: str) -> None:
+    """No parser of header values rescans its input, so worst-case values take little CPU time."""
     began = time.thread_time()
     encoded_words.decoded(value)
     addresses.parse(value)
@@ -280,8 +286,8 @@ def test_a_hostile_value_costs_little(value: str) -> None:
         b"To: a" + b"\r\n" * 5 + b"x" * 3_000_000,
     ],
 )
-def test_a_hostile_header_costs_little(raw: bytes) -> None:
-    """A header is looked at up to a limit, and lines up to another."""
+def test_worst_case_headers_take_bounded_cpu_time(raw: bytes) -> None:
+    """The limits on header size and line count bound the CPU time for a worst-case header."""
     began = time.thread_time()
     derive(raw)
     assert time.thread_time() - began < 0.25

@@ -1,4 +1,4 @@
-"""Mail that breaks the rules: listings and searches read it alike."""
+"""Message listings and searches interpret malformed mail in the same way."""
 
 import base64
 import datetime as dt
@@ -28,7 +28,7 @@ HELLO = "Привет".encode("koi8-r")
     ],
 )
 def test_texts(raw: bytes, text: str) -> None:
-    """The preview, and what is searched."""
+    """The preview and the searchable text of a malformed body agree."""
     assert (derive(raw).preview, text_of(raw).body) == (text, folded(text))
 
 
@@ -43,7 +43,7 @@ def test_texts(raw: bytes, text: str) -> None:
     ids=["raw", "raw in a word", "unknown charset", "behind many fields"],
 )
 def test_subjects(header: bytes, subject: str) -> None:
-    """In the envelope, and among the fields that are searched."""
+    """The envelope and the searchable fields agree on a malformed subject."""
     raw = header + b"\nContent-Type: text/plain; charset=koi8-r\n\nText"
     assert derive(raw).envelope.subject == subject
     assert ("subject", folded(subject)) in text_of(raw).fields
@@ -66,25 +66,25 @@ def test_subjects(header: bytes, subject: str) -> None:
     ],
 )
 def test_one_time_in_many_forms(text: str) -> None:
-    """Years of the millennium's bugs, zones, and the languages of users."""
+    """Dates with Y2K errors, unusual zones and localized month names all give the same time."""
     when = dt.datetime(2010, 12, 14, 9, 2, 3, tzinfo=dt.UTC)
     assert dates.time_ms(text) == when.timestamp() * 1000
 
 
 @pytest.mark.parametrize("text", ["Ann a@x b@y", "Ann [mailto:a@x], b@y", "a at x (Ann), b@y"])
-def test_addresses_without_their_marks(text: str) -> None:
-    """No name becomes part of an address."""
+def test_addresses_without_angle_brackets(text: str) -> None:
+    """A display name never becomes part of an address that has no angle brackets."""
     assert addresses.parse(text)[0] == [("Ann", "a", "x"), ("", "b", "y")]
 
 
 def test_ids_among_words() -> None:
-    """The message is answered, and not its writer."""
+    """A phrase in In-Reply-To yields the ID of the parent message, but not its author's address."""
     assert message_ids.answered("Your message <a@x> of Tuesday") == ["a@x"]
     assert message_ids.answered("<ann@x>'s message of 2 March") == []
 
 
 def test_files_and_quotes() -> None:
-    """A mail that is one file; a name without its semicolon; a quoted word on two lines."""
+    """A file as the only part, a parameter without ";" and a wrapped CJK quote are all handled."""
     assert derive(b"Content-Type: text/csv; name=a.csv\n\n1").has_attachment
     assert fields.parameters('; charset="utf-8" name="a.txt"')["name"] == "a.txt"
     assert "会議資料" in text_of("\n> 会議\n> 資料".encode()).body

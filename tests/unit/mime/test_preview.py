@@ -1,4 +1,4 @@
-"""What a list of messages shows of a body."""
+"""The preview text and the attachment flag that message listings show."""
 
 import time
 
@@ -12,7 +12,7 @@ PDF = "Content-Type: application/pdf; name=plan.pdf\n\nx\n"
 
 
 def mail(kind: str, *parts: str) -> str:
-    """A multipart, whole or as a part of another."""
+    """Return a multipart of the given subtype, which can be a message or a part of one."""
     boundary = f"{kind}-{len(''.join(parts))}"
     inner = "".join(f"--{boundary}\n{part}\n" for part in parts)
     return f"Content-Type: multipart/{kind}; boundary={boundary}\n\n{inner}--{boundary}--\n"
@@ -25,7 +25,7 @@ def mail(kind: str, *parts: str) -> str:
         mail("related", HTML, PDF),
         mail("related", HTML, PDF.replace("\n\n", "\nContent-ID: <a>\n\n")),
         mail("signed", mail("mixed", TEXT, PDF), "Content-Type: application/pgp-signature\n\nx"),
-        mail("alternative", TEXT, mail("mixed", HTML, PDF, HTML)),  # as Apple Mail does
+        mail("alternative", TEXT, mail("mixed", HTML, PDF, HTML)),  # Apple Mail writes this.
         mail("mixed", TEXT, PDF.replace("\n\n", "\nContent-Disposition: inline\n\n")),
         mail("mixed", TEXT, f"{PNG}\nContent-Disposition: inline; filename=logo.png\n\nx"),
         mail("mixed", TEXT, "Content-Type: message/rfc822\n\nSubject: x\n\nx"),
@@ -39,7 +39,7 @@ def mail(kind: str, *parts: str) -> str:
     ],
 )
 def test_files_are_attachments(raw: str) -> None:
-    """Wherever they are in the mail, and however they are to be shown."""
+    """A file counts as an attachment at any position in the message, even if it is inline."""
     assert derive(raw.encode()).has_attachment
     assert derive(raw.replace("\n", "\r\n").encode()).has_attachment
 
@@ -50,7 +50,7 @@ def test_files_are_attachments(raw: str) -> None:
         "\nHello",
         mail("alternative", TEXT, HTML),
         mail("alternative", TEXT, HTML, "Content-Type: text/calendar; name=meet.ics\n\nx"),
-        mail("mixed", TEXT, TEXT),  # the footer of a mailing list
+        mail("mixed", TEXT, TEXT),  # A mailing list footer.
         mail("mixed", mail("alternative", TEXT, HTML), TEXT),
         mail("signed", TEXT, "Content-Type: application/pkcs7-signature; name=smime.p7s\n\nx"),
         mail("related", HTML, f"{PNG}\nContent-ID: <logo>\n\nx"),
@@ -61,8 +61,8 @@ def test_files_are_attachments(raw: str) -> None:
         "Content-Type: application/pkcs7-mime; name=smime.p7m\n\nx",
     ],
 )
-def test_what_belongs_to_the_text_is_no_attachment(raw: str) -> None:
-    """Other forms of it, its pictures, signatures, footers, and what only programs read."""
+def test_parts_of_the_text_are_not_attachments(raw: str) -> None:
+    """Alternatives, embedded images, signatures, footers and reports are not attachments."""
     assert not derive(raw.encode()).has_attachment
 
 
@@ -82,8 +82,8 @@ def test_what_belongs_to_the_text_is_no_attachment(raw: str) -> None:
     ],
 )
 @pytest.mark.parametrize("end", ["\r\n", "\n", "\r"])
-def test_the_preview_is_what_the_sender_wrote(body: str, expected: str, end: str) -> None:
-    """Without quotes and what announces them; but a mail that is a quote shows it."""
+def test_preview_omits_quotes(body: str, expected: str, end: str) -> None:
+    """A preview omits quotes and their attribution lines, unless the message is only a quote."""
     head = "Content-Type: text/plain; charset=utf-8\n\n"
     assert derive((head + body).replace("\n", end).encode()).preview == expected
 
@@ -100,21 +100,24 @@ def test_the_preview_is_what_the_sender_wrote(body: str, expected: str, end: str
         ("<style>p {}", ""),
     ],
 )
-def test_html_is_shown_as_it_is_read(body: str, expected: str) -> None:
-    """Its text alone, and words whole."""
+def test_html_preview(body: str, expected: str) -> None:
+    """The preview of HTML contains only its visible text, and inline tags do not split words."""
     assert derive(f"Content-Type: text/html\n\n{body}".encode()).preview == expected
 
 
 def test_the_text_is_decoded() -> None:
-    """By its transfer encoding and its charset, wherever it is."""
+    """The preview is decoded according to the transfer encoding and the charset of the text."""
     base64 = b"Content-Transfer-Encoding: base64\n\nR3L832UK\n"
     assert derive(b"Content-Type: text/plain; charset=latin1\n" + base64).preview == "Grüße"
     quoted = b"Content-Transfer-Encoding: Quoted-Printable\n\nGr=C3=BC=\n=C3=9Fe"
     assert derive(b"Content-Type: text/plain\n" + quoted).preview == "Grüße"
 
 
-def test_a_boundary_that_never_comes() -> None:
-    """All of it is text. What came as multipart/mixed had a file, whatever became of it."""
+def test_missing_boundary() -> None:
+    """If its boundary never occurs, a multipart is previewed as text.
+
+    A multipart/mixed then still counts as having an attachment.
+    """
     derived = derive(b"Content-Type: multipart/mixed; boundary=a\n\n--b\n\nHello\n--b--\n")
     assert (derived.preview, derived.has_attachment) == ("--b Hello --b--", True)
     assert derive(b"Content-Type: multipart/alternative\n\nHello").preview == "Hello"
@@ -143,8 +146,8 @@ NESTED = "".join(
         ("text/plain", "1:\n>\n" * (LONG // 5)),
     ],
 )
-def test_a_hostile_body_costs_little(kind: str, body: str) -> None:
-    """A few milliseconds for megabytes."""
+def test_worst_case_bodies_take_bounded_cpu_time(kind: str, body: str) -> None:
+    """Building the preview of a worst-case body of several megabytes takes little CPU time."""
     raw = f"Content-Type: {kind}\n\n{body}".encode()
     began = time.thread_time()
     derive(raw)

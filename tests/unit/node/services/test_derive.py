@@ -17,7 +17,7 @@ CORPUS = Path(os.environ.get("MAILRAFT_CORPUS", ""))
 
 
 def checked(raw: bytes) -> message_pb2.Derived:
-    """Derives, and holds what is promised for any bytes at all."""
+    """Derive the record of a message, and assert the limits that hold for any input."""
     derived = derive(raw)
     assert derived.parser_version == PARSER_VERSION
     serialized = derived.SerializeToString(deterministic=True)
@@ -38,12 +38,12 @@ def checked(raw: bytes) -> message_pb2.Derived:
     return derived
 
 
-# ---- what is read
+# ---- Well-formed headers -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("end", ["\r\n", "\n", "\r"])
-def test_a_header_is_read_whatever_its_line_ends(end: str) -> None:
-    """Envelope, references and the attachment guess of an ordinary mail."""
+def test_header_with_any_line_ending(end: str) -> None:
+    """The envelope, references and attachment flag are derived with CRLF, LF or CR line endings."""
     lines = [
         "Received: from a.example (a.example [192.0.2.1])",
         "\tby b.example; Mon, 1 Jan 2024 00:00:00 +0000",
@@ -83,8 +83,8 @@ def test_a_header_is_read_whatever_its_line_ends(end: str) -> None:
     assert derived.preview == "Subject: not this one"
 
 
-def test_raw_utf8_and_other_bytes_are_told() -> None:
-    """UTF-8 is read (RFC 6532); what is none becomes U+FFFD, NUL goes."""
+def test_8bit_bytes_in_headers() -> None:
+    """UTF-8 in a header is decoded (RFC 6532), invalid bytes become U+FFFD, and NUL is removed."""
     derived = checked("Subject: Grüße\n\n".encode())
     assert derived.envelope.subject == "Grüße"
     assert checked(b"Subject: caf\xe9 a\x00b\n\n").envelope.subject == "caf\ufffd ab"
@@ -95,7 +95,7 @@ def test_raw_utf8_and_other_bytes_are_told() -> None:
     [
         ("=?iso-8859-1?Q?caf=E9_au?= lait", "café au lait"),
         ("=?utf-8?B?w6Q=?= =?utf-8?B?w7Y=?=", "äö"),
-        ("=?utf-8?B?ww?= =?utf-8?B?pA?=", "ä"),  # padding forgotten, a character cut in two
+        ("=?utf-8?B?ww?= =?utf-8?B?pA?=", "ä"),  # No padding, and a split character.
         ("=?utf-8*de?q?a?=", "a"),
         ("=?gb2312?B?xOO6ww==?=", "你好"),
         ("=?iso-2022-jp?B?GyRCRnxLXBsoQg==?=", "日本"),
@@ -107,7 +107,7 @@ def test_raw_utf8_and_other_bytes_are_told() -> None:
     ],
 )
 def test_encoded_words(text: str, expected: str) -> None:
-    """RFC 2047, and what mailers make of it; what cannot be decoded stays as it is."""
+    """RFC 2047 encoded words and common variants are decoded, and undecodable ones are kept."""
     assert encoded_words.decoded(text) == expected
 
 
@@ -131,7 +131,7 @@ def test_encoded_words(text: str, expected: str) -> None:
     ],
 )
 def test_addresses(text: str, expected: list[tuple[str, str, str]]) -> None:
-    """RFC 5322 section 3.4, groups as RFC 9051 tells them."""
+    """Addresses are parsed as in RFC 5322 section 3.4, with groups marked as in RFC 9051."""
     assert addresses.parse(text)[0] == expected
 
 
@@ -149,7 +149,7 @@ def test_addresses(text: str, expected: list[tuple[str, str, str]]) -> None:
     ],
 )
 def test_dates(date: str, expected: int | None) -> None:
-    """As it is written, and as a time if it can be read."""
+    """The envelope keeps the text of the Date field, and also its time if that can be parsed."""
     envelope = checked(f"Date: {date}\n\n".encode()).envelope
     assert envelope.date == date
     assert (envelope.sent_time_ms if envelope.HasField("sent_time_ms") else None) == expected
@@ -167,11 +167,11 @@ def test_dates(date: str, expected: int | None) -> None:
     ],
 )
 def test_attachments_are_guessed(kind: str, expected: bool) -> None:
-    """From the top Content-Type alone."""
+    """For a message without a body, the attachment flag follows from the Content-Type."""
     assert checked(f"Content-Type: {kind}\n\n".encode()).has_attachment is expected
 
 
-# ---- what is malformed
+# ---- Malformed headers ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -200,20 +200,22 @@ def test_attachments_are_guessed(kind: str, expected: bool) -> None:
         ),
     ],
 )
-def test_a_malformed_header_costs_little(raw: bytes) -> None:
-    """It gives less, and never an error; however hostile, it takes milliseconds."""
+def test_malformed_headers_take_bounded_cpu_time(raw: bytes) -> None:
+    """A malformed header never raises an exception and takes little CPU time."""
     began = time.thread_time()
     checked(raw)
     assert time.thread_time() - began < 0.25
 
 
-def test_a_mail_out_of_an_mbox_keeps_its_header() -> None:
-    """The separator line in front is no end of the header."""
+def test_leading_mbox_separator_is_ignored() -> None:
+    """An mbox separator line at the start of a message does not end its header."""
     assert checked(b"From a@b Mon Jan  1\nSubject: x\n\n").envelope.subject == "x"
 
 
-def test_what_is_cut_is_told() -> None:
-    """A header behind the limit, too many ids, too long a subject: truncated says so."""
+def test_truncation_is_reported() -> None:
+    """A record is marked as truncated if there are too many fields or IDs, or values are too
+    long.
+    """
     assert checked(b"X: y\n" * 14_000 + b"\n").truncated
     assert checked(b"References: " + b"<a@b>" * 101 + b"\n\n").truncated
     assert checked(b"Subject: " + b"x" * 3_000 + b"\n\n").truncated
@@ -263,17 +265,17 @@ FRAGMENTS = st.sampled_from(
 @given(st.lists(FRAGMENTS | st.binary(max_size=20), max_size=60).map(b"".join))
 @example(b"Date: Mon, 1 Jan 0000 00:00:00 +9999\n")
 @example(b"Date: 1 Jan 2020 00:00:00 +99999999999999999999\n")
-def test_any_bytes_are_taken(raw: bytes) -> None:
-    """Nothing that comes in can make it raise, and the same bytes give the same answer."""
+def test_any_bytes_are_accepted(raw: bytes) -> None:
+    """Derivation never raises an exception, and gives the same result for the same bytes."""
     assert checked(raw) == checked(raw)
     assert checked(b"Subject: x\nFrom: " + raw).parser_version == PARSER_VERSION
 
 
-# ---- real mail
+# ---- Real mail -----------------------------------------------------------------------------------
 
 
 def corpus() -> Iterator[bytes]:
-    """The messages of the archives in MAILRAFT_CORPUS."""
+    """Yield the messages of the archives in the directory that MAILRAFT_CORPUS names."""
     for archive in sorted(CORPUS.glob("*.tar.zst")):
         with (
             zstandard.open(archive, "rb") as stream,
@@ -286,10 +288,13 @@ def corpus() -> Iterator[bytes]:
 
 
 @pytest.mark.skipif(
-    not os.environ.get("MAILRAFT_CORPUS"), reason="MAILRAFT_CORPUS names no folder of mail"
+    not os.environ.get("MAILRAFT_CORPUS"),
+    reason="MAILRAFT_CORPUS is not set to a directory of mail",
 )
 def test_real_mail_is_read() -> None:
-    """Malformed ones included; a header costs tens of microseconds."""
+    """Real mail, including malformed messages, is parsed within the limits and in little CPU
+    time.
+    """
     costs_us = []
     named = count = 0
     for raw in corpus():

@@ -24,21 +24,23 @@ IN_PLACE = ("7bit", "8bit", "binary")
 
 
 def corpora() -> list[Path]:
-    """The messages of the repository, and the corpus where it is at hand."""
+    """Return the paths of the bundled sample messages and, if it is available, the large corpus."""
     named = os.environ.get("MAILRAFT_CORPUS", "")
     beside = Path(named) if named else default_path().parents[2] / "shared" / "corpus"
     return [default_path(), *([beside] if beside.exists() else [])]
 
 
 def flat(part: blob_pb2.BodyPart) -> Iterator[blob_pb2.BodyPart]:
-    """The part and all within, in order."""
+    """Yield a MIME part and all its descendants, depth first."""
     yield part
     for each in part.parts:
         yield from flat(each)
 
 
 def flat_stdlib(message: email.message.Message) -> Iterator[email.message.Message]:
-    """The same of the standard library's, without what IMAP has no parts for."""
+    """Yield the parts of a message parsed by the standard library that IMAP also treats as
+    parts.
+    """
     yield message
     kind = message.get_content_type()
     encoding = str(message.get("content-transfer-encoding", "7bit")).strip().lower()
@@ -53,7 +55,7 @@ def flat_stdlib(message: email.message.Message) -> Iterator[email.message.Messag
 
 
 def check_places(raw: bytes, told: mime.Structure) -> None:
-    """Every part lies within its parent, behind the one before it, body behind header."""
+    """Assert that each part lies within its parent, after its siblings, with body after header."""
     parts = list(flat(told.root))
     assert len(parts) <= PARTS_MAX
     assert (
@@ -75,9 +77,10 @@ def check_places(raw: bytes, told: mime.Structure) -> None:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("path", corpora(), ids=lambda path: path.name)
-def test_the_parts_are_those_of_the_standard_library(path: Path) -> None:
-    """Of every message that the standard library finds no fault with: the same parts, of the same
-    types, with the same bytes. Of all others: no failure, and places that are within each other.
+def test_parts_agree_with_the_standard_library(path: Path) -> None:
+    """Well-formed messages have the same parts, types and bytes as in the standard library.
+
+    All other messages are parsed without an error, into properly nested offsets.
     """
     compared = 0
     for message in Corpus(path):
@@ -113,13 +116,13 @@ NESTED = (
 )
 
 
-async def test_a_part_is_a_range() -> None:
-    """BODY[2.2] and every other part is a slice of the message, by the places that are told."""
+async def test_each_part_is_a_byte_range() -> None:
+    """The offsets that GetStructure reports select the exact body of each part in GetBlob."""
     async with running() as (_, calls):
         await calls.create(ALICE)
         [[stored]] = await calls.deliver(delivery(NESTED, ALICE))
         request = blob_pb2.GetStructureRequest(account_id=ALICE, message_id=stored.message_id)
-        for _ in range(2):  # computed, then remembered
+        for _ in range(2):  # The second response comes from the cache.
             told = await calls.blobs.GetStructure(request)
             assert (told.blob_id, told.truncated, bool(told.state)) == (stored.blob_id, False, True)
             parts = {part.part_id: part for part in flat(told.root)}
@@ -141,8 +144,8 @@ async def test_a_part_is_a_range() -> None:
             assert bodies["2.2"] == b"AAAA"
 
 
-def test_what_is_told_of_a_part() -> None:
-    """Types, parameters (RFC 2231), disposition, ids, languages, lines and defaults (RFC 2045)."""
+def test_part_attributes() -> None:
+    """A part has its type, parameters, disposition, IDs, languages, lines and RFC 2045 defaults."""
     root = mime.parse(NESTED).root
     assert (root.part_id, root.type, root.subtype) == ("", "multipart", "mixed")
     first, forwarded = root.parts
@@ -169,8 +172,8 @@ def test_what_is_told_of_a_part() -> None:
 
 
 @pytest.mark.parametrize("end", [b"\r\n", b"\n", b"\r"])
-def test_every_line_end(end: bytes) -> None:
-    """CRLF, LF and CR alone: the same parts, and the line end before a delimiter belongs to it."""
+def test_any_line_ending(end: bytes) -> None:
+    """CRLF, LF and CR give the same parts, without the line ending that precedes a delimiter."""
     raw = NESTED.replace(b"\r\n", end)
     bodies = [
         raw[part.body_offset_bytes :][: part.body_size_bytes]
@@ -194,9 +197,10 @@ def test_every_line_end(end: bytes) -> None:
         ("""attachment; filename=two words.pdf""", "two words.pdf"),
     ],
 )
-def test_names_of_files(field: str, name: str) -> None:
-    """In the form of RFC 2231 and what is made of it, in encoded words, or raw; where there are two
-    the one for new programs counts.
+def test_file_name_encodings(field: str, name: str) -> None:
+    """File names are decoded from RFC 2231 and its variants, encoded words or raw bytes.
+
+    The RFC 2231 form takes precedence over a plain one.
     """
     for charset in ("utf-8", "iso-8859-1"):
         head = f"Content-Type: text/plain; charset={charset}\nContent-Disposition: {field}\n\n"
@@ -205,8 +209,10 @@ def test_names_of_files(field: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["mixed; boundary=a", "mixed", "alternative; boundary="])
-def test_a_boundary_that_never_comes(kind: str) -> None:
-    """IMAP has no multipart without parts: all of the body is one of plain text."""
+def test_missing_boundary(kind: str) -> None:
+    """A multipart whose boundary never occurs gets one text/plain part, because IMAP requires
+    one.
+    """
     raw = f"Content-Type: multipart/{kind}\r\n\r\n--b\r\n\r\nHello".encode()
     (text,) = mime.parse(raw).root.parts
     assert (text.part_id, text.type, text.subtype, text.body_lines) == ("1", "text", "plain", 3)
@@ -214,8 +220,8 @@ def test_a_boundary_that_never_comes(kind: str) -> None:
 
 
 @pytest.mark.parametrize("end", [b"\r\n", b"\n", b"\r"])
-def test_a_body_without_the_empty_line(end: bytes) -> None:
-    """It begins with the first line that is no field, and keeps all of its words."""
+def test_body_without_empty_line(end: bytes) -> None:
+    """Without an empty line, the body starts at the first line that is not a header field."""
     raw = end.join([b"Subject: x", b"Hello world", b"a: b", b""])
     root = mime.parse(raw).root
     assert raw[root.body_offset_bytes :].startswith(b"Hello world")
@@ -229,8 +235,8 @@ def test_a_body_without_the_empty_line(end: bytes) -> None:
     assert [each.subtype for each in mime.parse(end.join(head)).root.parts] == ["csv"]
 
 
-def test_a_type_behind_thousands_of_recipients() -> None:
-    """A header is read whole up to a MiB."""
+def test_content_type_after_thousands_of_recipients() -> None:
+    """A header of up to 1 MiB is read completely."""
     to = b",\n ".join(b"reader-%d@example.org" % number for number in range(20_000))
     told = mime.parse(b"To: " + to + b"\nContent-Type: text/html\n\nx")
     assert (told.root.subtype, told.root.body_size_bytes, told.truncated) == ("html", 1, False)
@@ -263,26 +269,26 @@ PIECES = st.sampled_from(
 @settings(max_examples=400, deadline=None)
 @given(st.lists(PIECES, max_size=60).map(b"".join))
 def test_any_bytes_have_a_structure(raw: bytes) -> None:
-    """No input fails, and the places are always within each other."""
+    """Parsing never fails, and the offsets of the parts are always properly nested."""
     check_places(raw, mime.parse(raw))
 
 
 @settings(max_examples=400, deadline=None)
 @given(st.lists(PIECES, max_size=60).map(b"".join), st.lists(st.integers(1, 9), max_size=400))
-def test_in_pieces_as_in_one(raw: bytes, sizes: list[int]) -> None:
-    """Wherever the bytes are cut, the structure is the same."""
+def test_chunking_does_not_change_the_structure(raw: bytes, sizes: list[int]) -> None:
+    """The structure of a message is the same wherever its bytes are split into chunks."""
     assert mime.parse_chunked(cut(raw, sizes)) == mime.parse(raw)
 
 
-def test_delimiters_across_pieces() -> None:
-    """ChunkedBytes of any one size: every delimiter and line end lies across some of them."""
+def test_delimiters_across_chunks() -> None:
+    """Delimiters and line endings are recognized when they span a chunk boundary."""
     told = mime.parse(NESTED)
     for size in range(1, 100):
         assert mime.parse_chunked(cut(NESTED, [size] * len(NESTED))) == told
 
 
 def cut(raw: bytes, sizes: list[int]) -> ChunkedBytes:
-    """The bytes in pieces of these sizes, and the rest."""
+    """Split bytes into chunks of the given sizes, followed by one chunk with the rest."""
     places = [min(place, len(raw)) for place in accumulate(sizes, initial=0)]
     parts = [raw[begin:end] for begin, end in pairwise([*places, len(raw)]) if begin < end]
     return ChunkedBytes([len(part) for part in parts], parts.__getitem__)
@@ -290,8 +296,8 @@ def cut(raw: bytes, sizes: list[int]) -> ChunkedBytes:
 
 @pytest.mark.parametrize("size", [4_000, 4_090, 4_096, 4_097, 70_000])
 @pytest.mark.parametrize("end", [b"\r\n", b"\n", b"\r"])
-def test_headers_longer_than_what_is_looked_at(size: int, end: bytes) -> None:
-    """The body begins where it does, whatever part of the header is looked at first."""
+def test_headers_longer_than_the_first_window(size: int, end: bytes) -> None:
+    """The body offset is correct for headers that end near or beyond the parser's window sizes."""
     for more in range(4):
         field = b"X-Long: " + b"a" * (size + more - 8)
         raw = end.join([b"Content-Type: text/html", field, b"X: y", b"", b"body"])
@@ -300,8 +306,8 @@ def test_headers_longer_than_what_is_looked_at(size: int, end: bytes) -> None:
         assert mime.parse_chunked(cut(raw, [100] * 50)) == told
 
 
-def test_few_pieces_are_in_memory() -> None:
-    """40 MiB in pieces of a MiB, nested three deep, take a few MiB."""
+def test_few_chunks_are_in_memory() -> None:
+    """Parsing a nested message of 40 MiB in chunks of 1 MiB needs only a few MiB of memory."""
     part = b"x" * 997 + b"\r\n"
     inner = b"Content-Type: multipart/mixed; boundary=in\r\n\r\n--in\r\n\r\n"
     ahead = b"Content-Type: multipart/mixed; boundary=out\r\n\r\n--out\r\n"
@@ -345,15 +351,15 @@ def test_few_pieces_are_in_memory() -> None:
     ids=range(10),
 )
 @pytest.mark.timeout(20)
-def test_hostile_messages_are_bounded(raw: bytes) -> None:
-    """Many parts, deep nesting and endless fields cost little time and a bounded answer."""
+def test_worst_case_messages_are_bounded(raw: bytes) -> None:
+    """Messages with many parts, deep nesting or huge fields give a structure of bounded size."""
     told = mime.parse(raw)
     check_places(raw, told)
     assert told.root.ByteSize() < 3 * 1024 * 1024
 
 
-async def test_structures_that_are_refused() -> None:
-    """A message that is not there, and one whose bytes are damaged here."""
+async def test_missing_or_corrupt_message() -> None:
+    """GetStructure fails with the proper error for a missing message and for a missing body."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         [[stored]] = await calls.deliver(delivery(NESTED, ALICE))
@@ -366,8 +372,8 @@ async def test_structures_that_are_refused() -> None:
         assert isinstance(error, errors.BlobCorruptError)
 
 
-async def test_a_part_of_a_large_message_is_damaged() -> None:
-    """It is told, though the parts are read one after the other."""
+async def test_missing_chunk_of_a_large_message() -> None:
+    """GetStructure reports a missing chunk as corruption, and succeeds once it is restored."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         raw = NESTED.replace(b"first", b"x" * 3 * 1024 * 1024)
@@ -386,7 +392,7 @@ async def test_a_part_of_a_large_message_is_damaged() -> None:
 
 
 def test_the_cache_is_bounded() -> None:
-    """The last used stay, up to a number of bytes."""
+    """The structure cache keeps the most recently used entries within its byte limit."""
     cache = structure._Cache(1_000)
     for number in range(20):
         cache.put((1, number, 0), b"x" * 100)

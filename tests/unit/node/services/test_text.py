@@ -1,4 +1,4 @@
-"""SearchMessages by what only the bytes of a message tell: text of bodies, any header field."""
+"""SearchMessages with conditions that require reading a message: body text and any header field."""
 
 import pytest
 from tests.unit.node.services.test_node import ALICE, Calls, item, pages, refusal, running
@@ -35,8 +35,8 @@ MAILS = {
 
 
 FOUND = [
-    (text(BODY, "rückseite DES gerät"), "parts"),  # QP, ISO 8859-1, over line ends
-    (text(BODY, "node & peer"), "parts"),  # base64, without its tags
+    (text(BODY, "rückseite DES gerät"), "parts"),  # Quoted-printable Latin-1, across lines.
+    (text(BODY, "node & peer"), "parts"),  # HTML in base64.
     (text(BODY, "forwarded words"), "parts seen"),
     (text(BODY, "attached"), ""),
     (text(BODY, "preamble"), ""),
@@ -56,7 +56,7 @@ FOUND = [
 
 
 async def filled(calls: Calls) -> dict[str, str]:
-    """Names by id."""
+    """Create the account ALICE with the sample messages, and return their names by message ID."""
     await calls.create(ALICE)
     stored = await calls.append(
         ALICE,
@@ -68,9 +68,9 @@ async def filled(calls: Calls) -> dict[str, str]:
     return {one.message_id: name for one, name in zip(stored.messages, MAILS, strict=True)}
 
 
-async def test_what_the_bytes_say() -> None:
-    """Text parts decoded, compared without case and without regard to how lines were broken; in
-    every order, page by page.
+async def test_search_by_body_and_header_text() -> None:
+    """Text searches match decoded text regardless of case and line breaks, in any order and
+    paging.
     """
     async with running() as (_, calls):
         names = await filled(calls)
@@ -84,9 +84,10 @@ async def test_what_the_bytes_say() -> None:
                 assert found == expected.split(), asked
 
 
-async def test_a_page_reads_so_much(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So many messages, so many bytes, and no longer than its call; then it ends, and its token
-    goes on. Bytes are read only where nothing else decides.
+async def test_reading_per_page_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A page of a text search ends at its message, byte or time limit, and its token continues it.
+
+    A message body is read only if no other condition decides the match.
     """
     async with running() as (node, calls):
         names = await filled(calls)
@@ -117,11 +118,12 @@ async def test_a_page_reads_so_much(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("sort", [[], [search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_SIZE)]])
-async def test_only_what_was_cut_is_read(
+async def test_only_truncated_envelopes_are_read(
     sort: list[search_pb2.SortKey], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A search by recipient reads mails whose envelope has not all of them, and no others: those
-    need no page of their own.
+    """A search by recipient reads only the messages whose envelope is truncated.
+
+    The other messages do not count towards the page's read limit.
     """
     read: list[int] = []
     real = message_text.text_of
@@ -147,9 +149,7 @@ async def test_only_what_was_cut_is_read(
 async def test_all_stored_parts_of_a_large_message_are_searched(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What was uploaded is searched in all of its stored parts, up to limits of bytes and text
-    that bound memory and time.
-    """
+    """An uploaded message is searched across its stored chunks, up to the byte and text limits."""
     attached = b"--b\r\nContent-Type: image/png\r\n\r\n"
     attached += b"".join(b"%063d\n" % number for number in range(24 * 1024))  # 1.5 MiB
     word = b"--b\r\nContent-Type: text/plain\r\n\r\nneedle%d here\r\n"
