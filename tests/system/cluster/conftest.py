@@ -1,4 +1,4 @@
-"""Fixtures for tests with real processes: a cluster in a folder of its own."""
+"""Fixtures that start a cluster of real processes in a temporary directory."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import pytest
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
-# Small machines run these tests too.
+# The shard count is low because these tests also run on small machines.
 SHARDS = 4
 DEADLINE_S = 30.0
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Three nodes and a router, ready, with certificates."""
+    """Yield a ready cluster of three nodes and a router that uses TLS."""
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=SHARDS)) as running:
         await running.wait_ready()
         yield running
@@ -25,6 +25,6 @@ async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
 
 @pytest.fixture
 async def client(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
-    """A client of `cluster`, direct to the leaders."""
+    """Yield a client of `cluster` that connects directly to the shard leaders."""
     async with cluster.client(deadline_s=DEADLINE_S) as connected:
         yield connected

@@ -1,4 +1,4 @@
-"""Commands of an operator need no router."""
+"""Operator commands work without a router."""
 
 import pytest
 
@@ -8,8 +8,8 @@ from mailraft.cluster.ops.operator import Operator
 pytestmark = pytest.mark.timeout(180)
 
 
-async def test_every_node_leads_to_the_status(cluster: LocalCluster) -> None:
-    """Only the leader of the meta group knows it."""
+async def test_status_is_available_through_every_node(cluster: LocalCluster) -> None:
+    """Any node can be asked for the cluster status, although only the meta leader knows it."""
     for node in cluster.nodes:
         async with Operator(
             cluster.address_of(node), cluster.credentials(), deadline_s=30

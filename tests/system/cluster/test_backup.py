@@ -1,4 +1,4 @@
-"""Backups by the commands: what an operator types. `make backup` does it under load."""
+"""Tests of the backup and restore commands. `make backup` runs backups under load."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(120)]
 async def test_backup_and_restore_by_commands(
     cluster: LocalCluster, client: AsyncClient, tmp_path: Path
 ) -> None:
-    """A backup, the log behind it, and the account in place as it was when that ended."""
+    """A backup plus the archived log restores an account in place to the end of the archive."""
     folder = tmp_path / "store"
     where = (*commands.where(cluster), "--store", str(folder))
     await client.create_account("alice")

@@ -1,5 +1,6 @@
-"""Bad input at a real cluster, through its router and at its nodes, with nothing but plain stubs:
-each is refused with a status that a program can act on, and leaves nothing behind.
+"""Tests that send invalid requests to the router and the nodes through plain gRPC stubs.
+
+Each request must be rejected with a machine-readable status and must change nothing.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ Call = Callable[[Door], Awaitable[object]]
 
 
 class Place:
-    """One shard of a cluster: accounts in it, and calls to it."""
+    """A helper that creates accounts in one shard and sends calls to that shard."""
 
     def __init__(self, cluster: LocalCluster, doors: Doors) -> None:
         self.doors = doors
@@ -61,7 +62,7 @@ class Place:
         self._numbers = itertools.count()
 
     def name(self, *, elsewhere: bool = False) -> str:
-        """Of an account that does not exist, in the shard or in another one."""
+        """Return an unused account name in this shard, or in another one if `elsewhere` is set."""
         while True:
             name = f"bad-input-{next(self._numbers)}"
             here = self._slots.first_slot <= slot_of(name) <= self._slots.last_slot
@@ -71,7 +72,7 @@ class Place:
     async def account(
         self, *, mails: int = 1, max_bytes: int = 0, max_messages: int = 0, elsewhere: bool = False
     ) -> str:
-        """A new account with so many times MAIL in its INBOX."""
+        """Create an account with the given number of test messages in INBOX and return its name."""
         name, router = self.name(elsewhere=elsewhere), self.doors.router
         quota = account_pb2.Quota(max_bytes=max_bytes, max_messages=max_messages)
         request = account_pb2.CreateAccountRequest(
@@ -86,7 +87,7 @@ class Place:
         return await self.doors.ask(via, SHARD, call)
 
     async def refused(self, via: Via, call: Call, code: str, reason: str) -> Refusal:
-        """How the call is refused: with this code, for this reason."""
+        """Assert that the call is rejected with this code and reason, and return the rejection."""
         refusal = await self.doors.refused(via, SHARD, call)
         check(refusal, code, reason)
         return refusal
@@ -94,7 +95,7 @@ class Place:
     async def deliver(
         self, via: Via, delivery: delivery_pb2.Delivery
     ) -> Sequence[delivery_pb2.RecipientResult]:
-        """What became of it for each recipient."""
+        """Send a delivery and return the result for each recipient."""
         request = delivery_pb2.DeliverMessagesRequest(deliveries=[delivery])
         while True:
             (result,) = (await self.ask(via, deliver(request))).results
@@ -105,7 +106,7 @@ class Place:
     async def undeliverable(
         self, via: Via, delivery: delivery_pb2.Delivery, code: str, reason: str
     ) -> None:
-        """Nobody gets it: with this code, for this reason."""
+        """Assert that the delivery fails for every recipient with this code and reason."""
         results = await self.deliver(via, delivery)
         assert len(results) == len(delivery.recipients)
         for each in results:
@@ -114,7 +115,7 @@ class Place:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def place(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Place]:
-    """A shard of three nodes and a router, ready, with certificates."""
+    """Yield a helper for one shard of a ready TLS cluster with three nodes and a router."""
     folder = tmp_path_factory.mktemp("bad-input") / "cluster"
     async with LocalCluster(folder, LocalOptions(shards=SHARDS)) as cluster:
         await cluster.wait_ready()
@@ -122,11 +123,11 @@ async def place(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Place
             yield Place(cluster, doors)
 
 
-# ---- what is sent, what is answered --------------------------------------------------------------
+# ---- request builders and response checks --------------------------------------------------------
 
 
 def content(raw: bytes, *, compressed: bool = False) -> delivery_pb2.Content:
-    """The bytes of a mail, either way."""
+    """Wrap raw message bytes in a `Content`, optionally compressed with zstd."""
     if not compressed:
         return delivery_pb2.Content(raw=raw)
     zstd = delivery_pb2.Zstd(
@@ -138,7 +139,7 @@ def content(raw: bytes, *, compressed: bool = False) -> delivery_pb2.Content:
 def append(
     account: str, *mails: bytes | delivery_pb2.AppendItem, request_id: bytes = b""
 ) -> delivery_pb2.AppendMessagesRequest:
-    """These mails for the INBOX."""
+    """Build a request that appends the given messages to INBOX."""
     items = [
         delivery_pb2.AppendItem(content=content(each)) if isinstance(each, bytes) else each
         for each in mails
@@ -149,7 +150,7 @@ def append(
 
 
 def mail_for(*accounts: str, raw: bytes = MAIL, request_id: bytes = b"") -> delivery_pb2.Delivery:
-    """One mail for the INBOX of each."""
+    """Build a delivery of one message to the INBOX of each account."""
     return delivery_pb2.Delivery(
         request_id=request_id or request_ids.next(),
         content=content(raw),
@@ -158,7 +159,7 @@ def mail_for(*accounts: str, raw: bytes = MAIL, request_id: bytes = b"") -> deli
 
 
 def listing(account: str, token: str = "", uid_validity: int = 0) -> Call:
-    """One message of the INBOX, the first or the next."""
+    """Return a call that lists one page of INBOX with a page size of one message."""
     request = message_service_pb2.ListMessagesRequest(
         account_id=account,
         mailbox_role=INBOX,
@@ -170,25 +171,25 @@ def listing(account: str, token: str = "", uid_validity: int = 0) -> Call:
 
 
 def appending(request: delivery_pb2.AppendMessagesRequest) -> Call:
-    """One call that appends."""
+    """Return a call that sends the AppendMessages request."""
     return lambda at: at.messages.AppendMessages(request, timeout=CALL_DEADLINE_S)
 
 
 def deliver(
     request: delivery_pb2.DeliverMessagesRequest,
 ) -> Callable[[Door], Awaitable[delivery_pb2.DeliverMessagesResponse]]:
-    """One call that delivers."""
+    """Return a call that sends the DeliverMessages request."""
     return lambda at: at.messages.DeliverMessages(request, timeout=CALL_DEADLINE_S)
 
 
 def check(refusal: Refusal, code: str, reason: str) -> None:
-    """A program can tell why, and a human too."""
+    """Assert that a rejection has the expected code and reason and a readable message."""
     assert (refusal.code, refusal.domain, refusal.reason) == (code, "mailraft", reason)
     assert refusal.message
 
 
 def check_result(result: delivery_pb2.RecipientResult, code: str, reason: str) -> None:
-    """The same of a recipient, who has no status of their own."""
+    """Assert that a recipient result reports the expected error and no stored message."""
     assert result.code == grpc.StatusCode[code].value[0]
     assert error_pb2.ErrorReason.Name(result.reason) == f"ERROR_REASON_{reason}"
     assert result.message
@@ -199,8 +200,8 @@ def check_result(result: delivery_pb2.RecipientResult, code: str, reason: str) -
 # ---- accounts ------------------------------------------------------------------------------------
 
 
-async def test_an_unknown_account(place: Place, via: Via) -> None:
-    """Every call about an account that does not exist is NOT_FOUND, and none creates it."""
+async def test_unknown_account_is_not_found(place: Place, via: Via) -> None:
+    """Every call for a nonexistent account fails with NOT_FOUND and does not create the account."""
     name = place.name()
     account = account_pb2.GetAccountRequest(account_id=name)
     mailbox = mailbox_pb2.CreateMailboxRequest(
@@ -220,8 +221,8 @@ async def test_an_unknown_account(place: Place, via: Via) -> None:
         await place.refused(via, call, "NOT_FOUND", "ACCOUNT_NOT_FOUND")
 
 
-async def test_an_unknown_account_in_a_batch(place: Place, via: Via) -> None:
-    """Calls that travel together are refused as they are alone: a status with ErrorInfo each."""
+async def test_unknown_account_in_a_batch_is_not_found(place: Place, via: Via) -> None:
+    """Each batch item is rejected like a single call, with its own status and ErrorInfo."""
     name = place.name()
     request = batch_pb2.ExecuteRequest(
         items=[
@@ -235,8 +236,8 @@ async def test_an_unknown_account_in_a_batch(place: Place, via: Via) -> None:
         check(refusal_of_status(result.error), "NOT_FOUND", "ACCOUNT_NOT_FOUND")
 
 
-async def test_an_unknown_recipient(place: Place, via: Via) -> None:
-    """They are NOT_FOUND, and nobody else's delivery is the worse for it."""
+async def test_unknown_recipient_is_not_found(place: Place, via: Via) -> None:
+    """An unknown recipient gets NOT_FOUND, and delivery to the other recipients succeeds."""
     known, unknown = await place.account(mails=0), place.name()
     async with unchanged(place.doors.router, place.shard, known):
         await place.undeliverable(via, mail_for(unknown), "NOT_FOUND", "ACCOUNT_NOT_FOUND")
@@ -248,8 +249,10 @@ async def test_an_unknown_recipient(place: Place, via: Via) -> None:
 
 
 async def test_over_quota(place: Place, via: Via) -> None:
-    """What would pass the quota is refused and tells what is used and allowed; of several messages
-    in one call none is kept, though the first would fit; what fits is taken afterwards.
+    """A write that would exceed the quota is rejected with the usage and the limit.
+
+    No message of a rejected call is stored, even if the first one would fit. A later write that
+    fits is accepted.
     """
     account = await place.account(max_bytes=3 * len(MAIL), max_messages=3)
     code, reason = "RESOURCE_EXHAUSTED", "OVER_QUOTA"
@@ -268,13 +271,14 @@ async def test_over_quota(place: Place, via: Via) -> None:
         await place.undeliverable(via, mail_for(account, raw=b"x"), code, reason)
 
 
-# ---- bytes ---------------------------------------------------------------------------------------
+# ---- message content -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("compressed", [False, True], ids=["raw", "zstd"])
-async def test_a_message_above_the_limit(place: Place, via: Via, compressed: bool) -> None:
-    """3 MiB and one byte are too large however small they travel, and tell the limit; 3 MiB are
-    not.
+async def test_oversized_message_is_rejected(place: Place, via: Via, compressed: bool) -> None:
+    """A message of 3 MiB is accepted, but one more byte is rejected even when compressed.
+
+    The error reports the size limit.
     """
     account = await place.account()
     raw = MAIL.ljust(limits.MESSAGE_MAX_BYTES, b"x")
@@ -294,8 +298,8 @@ async def test_a_message_above_the_limit(place: Place, via: Via, compressed: boo
     assert result.code == 0
 
 
-async def test_an_empty_body(place: Place, via: Via) -> None:
-    """No bytes, or no content at all, is a BAD_FIELD that names the field."""
+async def test_empty_body_is_rejected(place: Place, via: Via) -> None:
+    """Empty or missing content is rejected with a BAD_FIELD error that names the field."""
     account = await place.account()
     empty = delivery_pb2.Content(zstd=delivery_pb2.Zstd(sha256=hashlib.sha256().digest()))
     code, reason = "INVALID_ARGUMENT", "BAD_FIELD"
@@ -314,10 +318,8 @@ async def test_an_empty_body(place: Place, via: Via) -> None:
         assert (await place.refused(via, call, code, reason)).fields == ["messages"]
 
 
-async def test_a_blob_of_another_account(place: Place, via: Via) -> None:
-    """Bytes of another account do not exist, in whatever shard it is: neither to be read, nor as
-    mail of one's own.
-    """
+async def test_blob_of_another_account_is_not_found(place: Place, via: Via) -> None:
+    """An account can neither read nor store another account's blob, whichever shard it is in."""
     mine, theirs = await place.account(), await place.account(mails=0)
     (stored,) = await place.deliver(via, mail_for(theirs, raw=OTHER))
     code, reason = "NOT_FOUND", "BLOB_NOT_FOUND"
@@ -340,12 +342,12 @@ async def test_a_blob_of_another_account(place: Place, via: Via) -> None:
 
 
 def get_blob(request: blob_pb2.GetBlobRequest) -> Call:
-    """One call that reads a blob."""
+    """Return a call that sends the GetBlob request."""
     return lambda at: at.blobs.GetBlob(request, timeout=CALL_DEADLINE_S)
 
 
 def downloading(request: blob_pb2.GetBlobRequest) -> Call:
-    """The same blob as a stream."""
+    """Return a call that streams the requested blob with DownloadBlob."""
 
     async def call(at: Door) -> object:
         download = blob_pb2.DownloadBlobRequest(
@@ -356,11 +358,11 @@ def downloading(request: blob_pb2.GetBlobRequest) -> Call:
     return call
 
 
-# ---- where one was -------------------------------------------------------------------------------
+# ---- UIDVALIDITY and page tokens -----------------------------------------------------------------
 
 
-async def test_a_wrong_uid_validity(place: Place, via: Via) -> None:
-    """UIDs of another UIDVALIDITY name nothing; the right one is told."""
+async def test_wrong_uid_validity_is_rejected(place: Place, via: Via) -> None:
+    """A request with the wrong UIDVALIDITY is rejected, and the error reports the current one."""
     account = await place.account(mails=2)
     shown = await place.ask(via, first_page(account))
     right, wrong = shown.uid_validity, shown.uid_validity + 1
@@ -384,7 +386,7 @@ async def test_a_wrong_uid_validity(place: Place, via: Via) -> None:
 def first_page(
     account: str,
 ) -> Callable[[Door], Awaitable[message_service_pb2.ListMessagesResponse]]:
-    """The first message of the INBOX, as it is now."""
+    """Return a call that lists the first message of INBOX with a linearizable read."""
     request = message_service_pb2.ListMessagesRequest(
         account_id=account,
         read_options=common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LINEARIZABLE),
@@ -395,7 +397,7 @@ def first_page(
 
 
 def by_uid(account: str, mailbox: str, uid_validity: int) -> Call:
-    """The first two messages of a mailbox, by their UIDs."""
+    """Return a call that fetches the first two messages of a mailbox by UID."""
     uids = common_pb2.UidSet(mailbox_id=mailbox, uid_validity=uid_validity, ranges=[1, 2])
     request = message_service_pb2.BatchGetMessagesRequest(
         account_id=account, messages=common_pb2.MessageSelector(uid_set=uids)
@@ -403,9 +405,10 @@ def by_uid(account: str, mailbox: str, uid_validity: int) -> Call:
     return lambda at: at.messages.BatchGetMessages(request, timeout=CALL_DEADLINE_S)
 
 
-async def test_a_bad_page_token(place: Place, via: Via) -> None:
-    """A token that nobody gave, that was damaged or that is of another request is refused by every
-    call with pages, and goes on to work where it came from.
+async def test_invalid_page_token_is_rejected(place: Place, via: Via) -> None:
+    """Every paginated call rejects a page token that is invented, corrupt or from another request.
+
+    The valid token still works for the request that produced it.
     """
     account, other = await place.account(mails=2), await place.account(mails=2)
     token = (await place.ask(via, first_page(account))).next_page_token
@@ -441,8 +444,10 @@ async def test_a_bad_page_token(place: Place, via: Via) -> None:
 
 
 async def test_ten_thousand_recipients(place: Place, via: Via) -> None:
-    """Above 1,000 recipients a mail is delivered to none of them, also where its parts for single
-    shards would be small enough; so many that no reply could answer for them refuse the call.
+    """A delivery with more than 1,000 recipients fails for all of them.
+
+    This holds even if each shard's share is below the limit. If the results would not fit into one
+    response, the whole call is rejected.
     """
     known = await place.account()
     names = [known, *(f"nobody-{number}" for number in range(1, RECIPIENTS))]
@@ -454,17 +459,20 @@ async def test_ten_thousand_recipients(place: Place, via: Via) -> None:
         await place.undeliverable(via, mail_for(*few), code, reason)
 
 
-async def test_a_recipient_that_is_named_twice(place: Place, via: Via) -> None:
-    """Nobody gets the mail, also where the others are in another shard."""
+async def test_duplicate_recipient_fails_the_delivery(place: Place, via: Via) -> None:
+    """A duplicate recipient fails the delivery for all recipients, including those in other
+    shards.
+    """
     here, there = await place.account(), await place.account(elsewhere=True)
     async with unchanged(place.doors.router, place.shard, here):
         delivery = mail_for(here, there, here)
         await place.undeliverable(via, delivery, "INVALID_ARGUMENT", "BAD_FIELD")
 
 
-async def test_a_reused_request_id(place: Place, via: Via) -> None:
-    """Other content under a request_id that was used is refused, whatever the first call was; the
-    same content is answered as the first time, and not stored again.
+async def test_reused_request_id_is_rejected(place: Place, via: Via) -> None:
+    """Reusing a request_id for different content is rejected, whichever method is called.
+
+    A retry with the same content gets the original response and stores nothing.
     """
     account = await place.account()
     request_id = request_ids.next()

@@ -1,4 +1,4 @@
-"""The short case of row 7 (tests/system/faults/test_bit_flips.py has every kind of file)."""
+"""A short bit flip test. tests/system/faults/test_bit_flips.py covers every file type."""
 
 from __future__ import annotations
 
@@ -17,14 +17,16 @@ VICTIM, MESSAGES = 3, 20
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Three nodes and a router, ready."""
+    """Yield a ready cluster of three nodes and a router."""
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=2)) as running:
         await running.wait_ready()
         yield running
 
 
 async def test_a_bit_flips_while_a_node_is_down(cluster: LocalCluster) -> None:
-    """In its manifest: its start finds it, sets the store aside, and has all from its peers."""
+    """A node with a corrupt manifest quarantines its store at startup and recovers from its
+    peers.
+    """
     watched, mail = Watched(cluster, VICTIM), Mail(cluster, VICTIM)
     async with cluster.client() as client:
         for account in ACCOUNTS:
@@ -33,7 +35,7 @@ async def test_a_bit_flips_while_a_node_is_down(cluster: LocalCluster) -> None:
         await watched.stop()
         flip(max(watched.folder.glob("db/MANIFEST-*")))
         cluster.start(VICTIM)
-        await watched.until(watched.keeps, "not set aside", ENDS_S)
-        await watched.until(lambda: not watched.keeps(), "not repaired", REPAIRED_S)
+        await watched.until(watched.keeps, "the store was not quarantined", ENDS_S)
+        await watched.until(lambda: not watched.keeps(), "the store was not repaired", REPAIRED_S)
         await mail.all_there(client, VICTIM)
         await mail.deliver(client, MESSAGES)

@@ -1,4 +1,4 @@
-"""mailraft check on real processes with TLS, through the router, while mail comes in."""
+"""Tests of `mailraft check` through the router of a TLS cluster during deliveries."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ACCOUNTS = [f"user-{number}" for number in range(8)]
 
 
 async def check(cluster: LocalCluster, what: str) -> tuple[int | None, Any]:
-    """Exit status, and what is told as JSON."""
+    """Run a `mailraft check` subcommand and return its exit status and JSON output."""
     server = ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "mailraft.cluster.cli", "check", what, *server, "-o", "json"),
@@ -29,7 +29,7 @@ async def check(cluster: LocalCluster, what: str) -> tuple[int | None, Any]:
 
 @pytest.mark.timeout(180)
 async def test_checks_hold_under_writes(cluster: LocalCluster, client: AsyncClient) -> None:
-    """All shards match, nothing is missing and nothing too much; a node that is gone is named."""
+    """The hash and blob checks pass during writes, and the hash check names a node that is down."""
     for account in ACCOUNTS:
         await client.create_account(account)
 
@@ -42,7 +42,7 @@ async def test_checks_hold_under_writes(cluster: LocalCluster, client: AsyncClie
         status, told = await check(cluster, "hash")
         assert (status, told["status"]) == (0, "OK")
         assert [shard["shard"] for shard in told["shards"]] == [
-            0,  # the group that keeps the map
+            0,  # This is the meta group.
             *(shard.id for shard in cluster.map.shards),
         ]
         assert all(len(shard["matching"]) == 3 for shard in told["shards"])

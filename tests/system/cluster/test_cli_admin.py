@@ -1,4 +1,4 @@
-"""An operator's day with real processes and TLS: each command, what it prints, its exit status."""
+"""Tests of the output and exit status of the admin commands on a real TLS cluster."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ DOCUMENTED = {
 
 
 class Shell:
-    """Runs commands on one cluster."""
+    """A helper that runs `mailraft` commands against one cluster."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._server = ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
 
     async def run(self, *words: str) -> tuple[int | None, str]:
-        """Exit status and standard output."""
+        """Run a command and return its exit status and standard output."""
         process = await asyncio.create_subprocess_exec(
             *COMMAND, *words, *self._server, stdout=asyncio.subprocess.PIPE
         )
@@ -44,13 +44,13 @@ class Shell:
         return process.returncode, output.decode()
 
     async def line(self, *words: str) -> str:
-        """The first, of a command that does well."""
+        """Run a command that must succeed and return the first line of its output."""
         status, told = await self.run(*words)
         assert status == 0, (words, told)
         return told.partition("\n")[0]
 
     async def json(self, *words: str) -> Any:
-        """What it tells; it has the fields that docs/json.md has."""
+        """Run a command and return its JSON output after checking it against docs/json.md."""
         _, told = await self.run(*words, "-o", "json")
         answer = json.loads(told)
         command = " ".join(words[:2])
@@ -60,7 +60,7 @@ class Shell:
 
 
 def compare(documented: Any, told: Any, where: str) -> None:
-    """Fields and types, as far as neither list is empty."""
+    """Assert that a JSON value has the documented fields and types. Empty lists are skipped."""
     if documented is None or told is None:
         return
     assert type(told) is type(documented), where
@@ -74,7 +74,7 @@ def compare(documented: Any, told: Any, where: str) -> None:
 
 @asynccontextmanager
 async def node_process(config: Path) -> AsyncIterator[asyncio.subprocess.Process]:
-    """One that an operator starts by hand."""
+    """Run a node process from a configuration file, as an operator would."""
     process = await asyncio.create_subprocess_exec(*COMMAND, "node", "--config", str(config))
     try:
         yield process
@@ -85,9 +85,12 @@ async def node_process(config: Path) -> AsyncIterator[asyncio.subprocess.Process
 
 
 @pytest.mark.timeout(240)
-async def test_an_operators_day(cluster: LocalCluster, tmp_path: Path) -> None:
-    """A node joins as `node add` says, takes its share, is drained, and leaves; nothing is lost of
-    what status, jobs and settings tell meanwhile.
+async def test_node_is_added_drained_and_decommissioned(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    """A node is added, the cluster is rebalanced, a node is drained, and the new node is removed.
+
+    The status, job and settings commands report each step correctly.
     """
     shell = Shell(cluster)
     healthy = r"OK epoch=\d+ nodes={0}/{0} shards=4 under_replicated=0 no_leader=0"
@@ -97,7 +100,7 @@ async def test_an_operators_day(cluster: LocalCluster, tmp_path: Path) -> None:
     address = f"127.0.0.1:{port}"
     add = ("node", "add", "n4", address)
     assert await shell.line(*add, "--write-config", str(folder)) == f"n4 is node 4 at {address}"
-    assert await shell.line(*add) == f"n4 is node 4 at {address}", "safe to repeat"
+    assert await shell.line(*add) == f"n4 is node 4 at {address}", "the command must be idempotent"
     assert cluster.certs_folder is not None
     authority.ensure(cluster.certs_folder, authority.names_of([4]))
     shutil.copytree(cluster.certs_folder, folder / "certs")
@@ -123,7 +126,7 @@ async def test_an_operators_day(cluster: LocalCluster, tmp_path: Path) -> None:
 
 
 async def _look_at_all(shell: Shell) -> None:
-    """What only tells has the fields that are documented, and figures that agree."""
+    """Assert that the inspection commands print the documented fields with consistent values."""
     for words in (("cluster", "status"), ("check", "health"), ("alarm", "list"), ("shard", "list")):
         await shell.json(*words)
     jobs = await shell.json("job", "list")
@@ -141,8 +144,11 @@ async def _look_at_all(shell: Shell) -> None:
 
 
 @pytest.mark.timeout(120)
-async def test_what_is_wrong_is_told(cluster: LocalCluster) -> None:
-    """A dead node costs the OK; without a majority status says so too, by asking each node."""
+async def test_status_reports_failed_nodes(cluster: LocalCluster) -> None:
+    """The status is DEGRADED with one node down and UNAVAILABLE without a majority.
+
+    Without a majority, the command has to query each node.
+    """
     shell = Shell(cluster)
     await shell.line("cluster", "status")
     cluster.kill(3)
@@ -156,7 +162,7 @@ async def test_what_is_wrong_is_told(cluster: LocalCluster) -> None:
 
 
 async def _status(shell: Shell, word: str) -> Any:
-    """Ask until it is this."""
+    """Poll `cluster status` until it reports the given status, and return that output."""
     async with asyncio.timeout(DEADLINE_S):
         while (told := await shell.json("cluster", "status"))["status"] != word:  # noqa: ASYNC110
             await asyncio.sleep(0.5)

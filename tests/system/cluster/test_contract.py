@@ -1,4 +1,4 @@
-"""The contract of a mail store on a cluster of real processes, while its nodes are killed."""
+"""Model-based test of the mail store contract on a real cluster whose nodes are killed."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ KILLS_MIN = 3
 
 
 class ClusterMachine(GrpcMachine):
-    """Each call is answered as the model says, whatever happens to the nodes meanwhile: nothing is
-    lost, nothing is done twice, every level shows all that was acknowledged (invariants 1 to 13, 15
-    and 19), and in the end all replicas show the same (17).
+    """A state machine that compares every response with the model while nodes are killed.
+
+    No write is lost or applied twice, and every read consistency level returns all acknowledged
+    writes (invariants 1 to 13, 15 and 19). At the end, all replicas agree (invariant 17).
     """
 
     server: KilledCluster
@@ -35,7 +36,7 @@ class ClusterMachine(GrpcMachine):
 
     @rule(hours=st.just(0))
     def send(self, hours: int) -> None:
-        """Time passes by itself."""
+        """Send without advancing the clock, because a real cluster uses real time."""
         super().send(0)
 
     def teardown(self) -> None:
@@ -49,7 +50,7 @@ TestMailModelOnCluster.settings = settings(
     stateful_step_count=STEPS,
     deadline=None,
     database=None,
-    # What fails here depends on when a node died: smaller is not simpler.
+    # Failures depend on the timing of the kills, so shrinking does not simplify them.
     phases=(Phase.generate,),
     suppress_health_check=[HealthCheck.too_slow],
 )
@@ -57,15 +58,15 @@ TestMailModelOnCluster.settings = settings(
 
 @pytest.fixture(autouse=True, scope="module")
 def serve(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Three nodes, killed by turns from the first call to the last."""
+    """Run three nodes and kill them in rotation for the whole module."""
     seed = random.randrange(1 << 32)
-    print(f"seed of the kills: {seed}")
+    print(f"kill seed: {seed}")
     folder = tmp_path_factory.mktemp("contract") / "cluster"
     ClusterMachine.server = server = KilledCluster(folder, shards=SHARDS, seed=seed)
     try:
         yield
         print(f"{server.kills} nodes were killed")
-        assert server.kills >= KILLS_MIN, "the nodes were hardly killed"
+        assert server.kills >= KILLS_MIN, "too few nodes were killed"
     finally:
         server.close()
         del ClusterMachine.server

@@ -1,4 +1,4 @@
-"""mailraft debug bundle of a cluster that runs and has mail: nothing of it is in the archive."""
+"""`mailraft debug bundle` does not include any mail data of a running cluster."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 
 CORPUS = Path(__file__).parents[2] / "data"
 ACCOUNTS = ("ada.lovelace@example.org", "charles.babbage")
-# What mail and this program both say is no sign of anything.
+# Short words occur both in messages and in this program, so they do not indicate a leak.
 WORD_CHARS_MIN = 12
 
 
 async def filled(client: AsyncClient) -> set[bytes]:
-    """Deliver the corpus; what must be nowhere: accounts, and long words of the mail."""
+    """Deliver the corpus and return the account names and long words that must not leak."""
     words = {account.encode() for account in ACCOUNTS}
     for account in ACCOUNTS:
         await client.create_account(account)
@@ -35,7 +35,7 @@ async def filled(client: AsyncClient) -> set[bytes]:
 
 
 def known_words() -> bytes:
-    """Of this program and its surroundings: method names, header names, metrics."""
+    """Return the lowercased source code, whose method, header and metric names are not leaks."""
     root = Path(__file__).parents[3]
     code = b"".join(
         path.read_bytes()
@@ -45,16 +45,17 @@ def known_words() -> bytes:
     return code.lower()
 
 
-async def test_nothing_of_mail_accounts_or_keys_is_in_it(
+async def test_bundle_contains_no_mail_account_names_or_keys(
     cluster: LocalCluster, client: AsyncClient, tmp_path: Path
 ) -> None:
-    """Neither as it is nor in base64; but what helpers need is."""
+    """The bundle has the diagnostic files but no private data, in plain text or in base64."""
     program = known_words()
     words = {word for word in await filled(client) if word.lower() not in program}
     assert len(words) > 100, "void"
-    await commands.run("rebalance", "plan", *commands.where(cluster))  # which is audited
+    # This writes an audit record.
+    await commands.run("rebalance", "plan", *commands.where(cluster))
     path = tmp_path / "bundle.tar.gz"
-    # From the folder that the cluster's is in, as an operator would.
+    # An operator runs the command in the directory that contains `.mailraft`.
     home = cluster.folder.parent / "home"
     home.mkdir()
     (home / ".mailraft").symlink_to(cluster.folder)

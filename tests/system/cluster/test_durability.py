@@ -1,4 +1,4 @@
-"""What is acknowledged is on the disks of a majority: seen from below, by what they are asked."""
+"""Tests that use strace to show that a majority syncs a write before it is acknowledged."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from syncs import CannotTraceError, Sync, Trace, parse, synced_logs
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(120)]
 
 DELIVERIES = 3
-MAJORITY = 2  # of three nodes
-# Nothing is synced for so long: what is synced then, is synced for the next delivery.
+MAJORITY = 2  # The cluster has three nodes.
+# After this long without a sync, any new sync must belong to the next delivery.
 QUIET_S = 1.0
 QUIET_DEADLINE_S = 30.0
-# A disk that takes its time: else most syncs would be over before a reply that does not wait is.
+# Without a disk delay, most syncs would finish before even a premature response arrives.
 DELAY_MS = 200
 
 
 @pytest.fixture
 def trace(cluster: LocalCluster, tmp_path: Path) -> Iterator[Trace]:
-    """All nodes under strace, their disks slow; skips the test where that cannot be had."""
+    """Attach strace to all nodes and delay their syncs. Skip the test if tracing is impossible."""
     running = [child for child in cluster.children() if child.name != "router"]
     try:
         pids = [child.pid for child in running]
@@ -37,11 +37,11 @@ def trace(cluster: LocalCluster, tmp_path: Path) -> Iterator[Trace]:
 
 
 async def until_quiet(trace: Trace) -> None:
-    """Wait until no node syncs anything any more."""
+    """Wait until the nodes have stopped issuing syncs."""
     until_s = time.monotonic() + QUIET_DEADLINE_S
     before = -1
     while trace.size_bytes != before:
-        assert time.monotonic() < until_s, "an idle cluster goes on syncing"
+        assert time.monotonic() < until_s, "the idle cluster keeps syncing"
         before = trace.size_bytes
         await asyncio.sleep(QUIET_S)
 
@@ -50,8 +50,9 @@ async def until_quiet(trace: Trace) -> None:
 async def test_a_delivery_is_synced_before_it_is_acknowledged(
     cluster: LocalCluster, client: AsyncClient, trace: Trace
 ) -> None:
-    """One delivery at QUORUM to a quiet cluster: on a majority of the nodes a sync of the
-    write-ahead log begins after the request was sent and ends before the reply is there.
+    """A majority syncs the write-ahead log between a QUORUM delivery and its response.
+
+    The cluster is otherwise idle, so no other write can cause the syncs.
     """
     folders = {node: cluster.data_folder(node).resolve() / "db" for node in cluster.nodes}
     await client.create_account("alice")
@@ -60,14 +61,14 @@ async def test_a_delivery_is_synced_before_it_is_acknowledged(
         sent_s = time.time()
         await client.deliver(b"Subject: %d\n\nbody\n" % number, to=["alice"], ack=Ack.QUORUM)
         replied_s = time.time()
-        await until_quiet(trace)  # strace has written down everything
+        await until_quiet(trace)  # strace must flush its output first.
         synced = synced_logs(trace.syncs(), folders, sent_s, replied_s)
         assert len(synced) >= MAJORITY, f"synced by {synced or 'nobody'} before the reply"
 
 
-# ---- the check itself ----------------------------------------------------------------------------
+# ---- tests of the trace parser -------------------------------------------------------------------
 
-# A request was sent at 100.0 and answered at 101.0 in all transcripts here.
+# In every transcript below, the request is sent at 100.0 and the response arrives at 101.0.
 SENT_S, REPLIED_S = 100.0, 101.0
 FOLDERS = {node: Path(f"/c/n{node}/data/db") for node in (1, 2, 3)}
 
@@ -102,12 +103,12 @@ FOREIGN_END = """\
 
 @pytest.mark.parametrize("transcript", [WHOLE, CROSSING, NOISE])
 def test_syncs_in_time_are_found(transcript: str) -> None:
-    """Whole lines, lines of threads that cross, and lines of anything else between them."""
+    """Syncs are found in complete lines, in interleaved threads and among unrelated output."""
     assert synced_logs(parse(transcript), FOLDERS, SENT_S, REPLIED_S) == {1, 2}
 
 
 def test_a_sync_that_was_interrupted_ends_where_it_was_resumed() -> None:
-    """Each thread's end belongs to its own beginning."""
+    """An unfinished system call is paired with the resumed line of the same thread."""
     first, second, third = parse(CROSSING)
     assert first == Sync(Path("/c/n3/data/watermark"), 100.1002, 100.1002 + 0.0002)
     assert second == Sync(Path("/c/n2/data/db/000004.log"), 100.1001, 100.4)
@@ -118,23 +119,23 @@ def test_a_sync_that_was_interrupted_ends_where_it_was_resumed() -> None:
     ("why", "transcript"),
     [
         ("resumed after the reply", LATE_END),
-        ("another thread's end", FOREIGN_END),
+        ("resumed by another thread", FOREIGN_END),
         ("nothing was synced", ""),
         ("early", "11 99.999999 fdatasync(9</c/n1/data/db/000004.log>) = 0 <0.500000>"),
         ("late", "11 100.900000 fdatasync(9</c/n1/data/db/000004.log>) = 0 <0.100001>"),
         ("after the reply", "11 101.000001 fdatasync(9</c/n1/data/db/000004.log>) = 0 <0.000001>"),
         ("failed", "11 100.1 fdatasync(9</c/n1/data/db/000004.log>) = -1 EIO (I/O error) <0.1>"),
-        ("killed within", "11 100.100000 fdatasync(9</c/n1/data/db/000004.log>) = ?"),
+        ("killed during the call", "11 100.100000 fdatasync(9</c/n1/data/db/000004.log>) = ?"),
         ("a table", "11 100.100000 fdatasync(9</c/n1/data/db/000004.sst>) = 0 <0.000500>"),
-        ("RocksDB's own text", "11 100.100000 fdatasync(9</c/n1/data/db/LOG>) = 0 <0.000500>"),
+        ("the RocksDB info log", "11 100.100000 fdatasync(9</c/n1/data/db/LOG>) = 0 <0.000500>"),
         ("the watermark", "11 100.100000 fdatasync(9</c/n1/data/watermark>) = 0 <0.000500>"),
-        ("a folder", "11 100.100000 fsync(9</c/n1/data/db>) = 0 <0.000500>"),
+        ("a directory", "11 100.100000 fsync(9</c/n1/data/db>) = 0 <0.000500>"),
         ("another cluster", "11 100.100000 fsync(9</d/n1/data/db/000004.log>) = 0 <0.000500>"),
         ("never ended", "11 100.1 fdatasync(9</c/n1/data/db/000004.log> <unfinished ...>"),
-        ("began unseen", "11 100.200000 <... fdatasync resumed>) = 0 <0.000900>"),
+        ("start not traced", "11 100.200000 <... fdatasync resumed>) = 0 <0.000900>"),
     ],
 )
-def test_anything_else_is_no_sync(why: str, transcript: str) -> None:
-    """Logs that were not synced, not in time or not with success do not count."""
+def test_other_calls_do_not_count_as_log_syncs(why: str, transcript: str) -> None:
+    """Only a successful log sync between the request and the response counts."""
     synced = synced_logs(parse(transcript), FOLDERS, SENT_S, REPLIED_S)
     assert synced == set(), why

@@ -1,4 +1,4 @@
-"""A short selection of `make faults` (tests/system/faults), for every run of the tests."""
+"""A short selection from `make faults` (tests/system/faults) that runs with the main suite."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(120), py
 
 
 def tunnels_to(node: int, load: Load) -> bool:
-    """Whether calls go there through a tunnel, which its death will break."""
+    """Return whether a client has an open tunnel to the node, which killing the node will break."""
     for client in load._clients:
         if dispatcher := client._transport.dispatcher:
             address = dispatcher.table.topology.nodes[node].address
@@ -26,7 +26,7 @@ def tunnels_to(node: int, load: Load) -> bool:
 
 
 async def test_kill_a_leader_under_recorded_load(cluster: LocalCluster) -> None:
-    """Kill -9 of a leader: linearizable, nothing acknowledged lost, each request once."""
+    """After SIGKILL of a leader, the history is linearizable and no write is lost or duplicated."""
     async with Load(cluster, seed=1) as load:
         await load.more(300)
         leader = await cluster.leader_of(1)
@@ -39,9 +39,9 @@ async def test_kill_a_leader_under_recorded_load(cluster: LocalCluster) -> None:
             cluster.start(leader)
             await cluster.wait_ready()
         await load.more(350)
-        await judge("1 kill -9 of a leader", cluster, load)
+        await judge("kill -9 of a leader", cluster, load)
 
 
-async def test_a_folder_of_another_cluster(tmp_path: Path) -> None:
-    """A node refuses to start on it, and leaves it as it is."""
+async def test_data_directory_of_another_cluster_is_rejected(tmp_path: Path) -> None:
+    """A node does not start on another cluster's data directory and does not modify it."""
     assert await foreign_folder_refused(tmp_path)

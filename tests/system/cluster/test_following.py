@@ -1,4 +1,4 @@
-"""Following mail on a cluster of real processes: watches that outlive nodes, import and export."""
+"""Tests of watch failover and of mail import and export on a real cluster."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ ACCOUNTS = [f"watched-{number}" for number in range(12)]
 
 
 @pytest.mark.parametrize("direct", [True, False])
-async def test_a_watch_goes_on_when_a_node_is_killed(cluster: LocalCluster, direct: bool) -> None:
-    """Through the router or direct: every account is told its last state, by whichever node."""
+async def test_watch_continues_when_a_node_is_killed(cluster: LocalCluster, direct: bool) -> None:
+    """After a node is killed, a routed or direct watch still reports each account's latest
+    state.
+    """
     target = cluster.router_address
     async with AsyncClient(
         target, certs=cluster.certs_folder, deadline_s=30.0, direct=direct
@@ -53,9 +55,7 @@ async def test_a_watch_goes_on_when_a_node_is_killed(cluster: LocalCluster, dire
 
 
 async def test_mail_is_imported_and_exported(cluster: LocalCluster, client: AsyncClient) -> None:
-    """By the commands, as a user runs them: what goes in comes out, byte for byte, and a second run
-    does nothing.
-    """
+    """Import followed by export preserves every byte, and a repeated import adds nothing."""
     folder = cluster.folder.parent
 
     def run(*arguments: str) -> dict[str, object]:

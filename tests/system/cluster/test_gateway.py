@@ -1,4 +1,4 @@
-"""A gateway as a process: what mail servers bring, mail programs read, while a node is killed."""
+"""A gateway process accepts messages over LMTP and serves them over IMAP despite a node kill."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def _read(address: str, certs: Path) -> list[bytes]:
 
 
 @pytest.mark.timeout(180)
-async def test_mail_comes_in_and_out(tmp_path: Path) -> None:
-    """Each once."""
+async def test_lmtp_deliveries_are_readable_over_imap(tmp_path: Path) -> None:
+    """Every message is stored exactly once, and the login is audited without its password."""
     options = LocalOptions(nodes=3, shards=1, imap_port=0, lmtp_port=0)
     async with LocalCluster(tmp_path / "cluster", options) as cluster:
         await cluster.wait_ready()

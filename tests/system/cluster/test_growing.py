@@ -1,4 +1,4 @@
-"""A cluster that grows and shrinks while mail comes and goes: real processes, nothing lost."""
+"""A real cluster grows and shrinks under load without losing data."""
 
 from __future__ import annotations
 
@@ -20,20 +20,21 @@ JOB_DEADLINE_S = 60.0
 
 
 def holders(told: cluster_pb2.ClusterMap) -> Counter[int]:
-    """How many replicas each node has, by the map."""
+    """Return the number of replicas that the cluster map assigns to each node."""
     return Counter(replica.node_id for shard in told.shards for replica in shard.replicas)
 
 
 async def succeeded(operator: Operator, job: job_pb2.Job) -> None:
-    """Wait for a job to end well."""
+    """Wait for a job to finish and assert that it succeeded."""
     ended = await operator.finished(job.id, deadline_s=JOB_DEADLINE_S)
     assert ended.state == job_pb2.JOB_STATE_SUCCEEDED, ended
 
 
 @pytest.mark.timeout(240)
 async def test_a_node_joins_takes_its_share_and_leaves_again(tmp_path: Path) -> None:
-    """Add, rebalance, decommission, under load and with every answer checked; the data folder of
-    the node that left holds no replica, and its process ends by itself.
+    """Adding a node, rebalancing and decommissioning under load keep every response correct.
+
+    The decommissioned node holds no replica, and its process exits on its own.
     """
     async with LocalCluster(tmp_path, LocalOptions(nodes=3, shards=SHARDS)) as cluster:
         await cluster.wait_ready()
@@ -58,6 +59,6 @@ async def test_a_node_joins_takes_its_share_and_leaves_again(tmp_path: Path) -> 
             print(f"decommissioned in {time.monotonic() - started_s:.1f} s")
             await cluster.stopped(1, deadline_s=20)
             assert await operator.jobs(open_only=True) == []
-            await judge("10 join and leave", cluster, load, void_below=False)
+            await judge("join and leave", cluster, load, void_below=False)
             failed = [each for each in load.history.operations if each.error and not each.replica]
             assert not failed, failed[:3]

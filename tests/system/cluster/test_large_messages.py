@@ -1,4 +1,4 @@
-"""Large messages on a cluster of real processes, one of which dies meanwhile."""
+"""Tests of large messages on a real cluster that loses a node during the upload."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DEADLINE_S = 120.0
 
 
 class Watched(io.BytesIO):
-    """Calls back when half of it is read to be sent, and knows where each sending began."""
+    """A file that records its seek offsets and runs a callback once half of it has been sent."""
 
     def __init__(self, raw: bytes, half_sent: Callable[[], None]) -> None:
         super().__init__(raw)
@@ -32,16 +32,19 @@ class Watched(io.BytesIO):
         return super().seek(offset, whence)
 
     def read(self, size_bytes: int | None = -1) -> bytes:
-        sending = len(self.begun) > 1  # the first time it is only measured
+        sending = len(self.begun) > 1  # The first pass only measures the file.
         if sending and self.tell() > SIZE_BYTES // 2 and not self._called:
             self._called = True
             self._half_sent()
         return super().read(size_bytes)
 
 
-async def test_an_upload_outlives_the_leader(cluster: LocalCluster, client: AsyncClient) -> None:
-    """Killed when half has come: the same call goes on at the next leader with what is missing, and
-    the message has the bytes that were sent, there and on the node that comes back.
+async def test_upload_resumes_after_the_leader_is_killed(
+    cluster: LocalCluster, client: AsyncClient
+) -> None:
+    """An upload whose leader is killed halfway resumes at the new leader with the missing bytes.
+
+    The stored message is intact, also after the killed node has returned.
     """
     await client.create_account("alice")
     shard = (await client.locate("alice")).shard.id
@@ -50,8 +53,8 @@ async def test_an_upload_outlives_the_leader(cluster: LocalCluster, client: Asyn
     blob_id = await client.upload("alice", file, deadline_s=DEADLINE_S)
     measured, first, *later = file.begun
     assert (measured, first) == (0, 0)
-    assert later, "nothing broke"
-    assert 0 < later[-1] < SIZE_BYTES, "it began anew"
+    assert later, "the upload was not interrupted"
+    assert 0 < later[-1] < SIZE_BYTES, "the upload restarted from the beginning"
     assert (await cluster.leaders())[shard] != leader
     [stored] = await client.append("alice", [NewMessage(b"", blob_id=blob_id)])
     assert await client.fetch_body("alice", stored.message_id) == LARGE

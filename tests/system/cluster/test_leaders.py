@@ -1,4 +1,4 @@
-"""Who leads, with real processes: spread at the start, handed over by a node that is stopped."""
+"""Tests of leader balancing at startup and of leadership transfer at shutdown."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
 NODES, SHARDS = 3, 8
 ACCOUNTS = [f"account-{number}" for number in range(2 * SHARDS)]
 SPREAD_DEADLINE_S = 30.0
-# Of the whole stop, its calls included.
+# This covers the whole shutdown, including the calls in flight.
 STOP_DEADLINE_S = 30.0
 LOAD_S = 1.5
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Three nodes with a replica of all shards each, ready."""
+    """Yield a ready cluster of three nodes that each hold a replica of every shard."""
     options = LocalOptions(nodes=NODES, shards=SHARDS)
     async with LocalCluster(tmp_path / "cluster", options) as running:
         await running.wait_ready()
@@ -35,7 +35,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
 
 
 async def leaders_spread(cluster: LocalCluster) -> Counter[int]:
-    """Wait until every node leads a fair share of the shards; how many each."""
+    """Wait until the leaders are balanced, and return the number of shards that each node leads."""
     async with asyncio.timeout(SPREAD_DEADLINE_S):
         while True:
             leaders = await cluster.leaders()
@@ -46,14 +46,12 @@ async def leaders_spread(cluster: LocalCluster) -> Counter[int]:
 
 
 async def test_leaders_are_spread(cluster: LocalCluster) -> None:
-    """Within seconds of its start, each node of a new cluster leads two or three of eight shards;
-    also once a node was gone and came back.
-    """
+    """Each of three nodes leads two or three of eight shards, also after a node restarts."""
     began_s = time.monotonic()
     await leaders_spread(cluster)
     print(f"spread {time.monotonic() - began_s:.1f} s after the cluster was ready")
     cluster.kill(1)
-    await asyncio.sleep(2.0)  # the others lead meanwhile
+    await asyncio.sleep(2.0)  # The other nodes take over in this time.
     cluster.start(1)
     began_s = time.monotonic()
     await leaders_spread(cluster)
@@ -61,7 +59,7 @@ async def test_leaders_are_spread(cluster: LocalCluster) -> None:
 
 
 class Load:
-    """A writer an account, each writing one message after the other."""
+    """A workload with one writer per account, each delivering messages sequentially."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
@@ -76,20 +74,18 @@ class Load:
             self.written[account].append((time.monotonic(), message_id))
 
     async def end(self) -> None:
-        """Raises what a writer met."""
+        """Stop the writers and raise any exception that one of them encountered."""
         self._going = False
         await asyncio.gather(*self._tasks)
 
     def longest_gap_s(self) -> float:
-        """Between two acknowledgements to one writer."""
+        """Return the longest interval between two acknowledgements to the same writer."""
         times = [[at_s for at_s, _ in written] for written in self.written.values()]
         return max(after - before for each in times for before, after in pairwise(each))
 
 
-async def test_a_stopped_node_hands_over(cluster: LocalCluster) -> None:
-    """SIGTERM of a node that leads, under load: it ends by itself with status 0, every request is
-    answered with success, and everything that was acknowledged is there.
-    """
+async def test_stopping_node_transfers_leadership(cluster: LocalCluster) -> None:
+    """After SIGTERM under load, a leader exits with status 0 and no request fails or is lost."""
     await leaders_spread(cluster)
     async with cluster.client(deadline_s=STOP_DEADLINE_S) as client:
         for account in ACCOUNTS:
@@ -106,14 +102,14 @@ async def test_a_stopped_node_hands_over(cluster: LocalCluster) -> None:
         await asyncio.sleep(LOAD_S)
         await load.end()
         print(f"stopped in {took_s:.2f} s, longest wait of a writer {load.longest_gap_s():.3f} s")
-        assert status == 0, "the node ends by itself"
+        assert status == 0, "the node must exit cleanly"
         for account, written in load.written.items():
             there = await all_messages(client, account)
             assert sorted(there) == sorted(message_id for _, message_id in written), account
 
 
 async def all_messages(client: AsyncClient, account: str) -> list[str]:
-    """Ids of what is in the inbox, read linearizably."""
+    """Return the IDs of all messages in INBOX, using linearizable reads."""
     found: list[str] = []
     token = ""
     while True:

@@ -1,4 +1,4 @@
-"""make load, in small: master and workers, each kind of request, and the count at the end."""
+"""A small run of `make load` with a master, workers, every request type and the final count."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ KINDS = ("deliver", "list", "fetch", "flag", "search", "watch")
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_users_of_all_kinds_load_a_cluster() -> None:
-    """No request fails, and the report tells of each kind, of retries, and that all is there."""
+    """No request fails, and the report covers each request type, retries and the message count."""
     asked = ["--requests", "400", "--users", "8", "--workers", "1"]
     done = subprocess.run(
         [sys.executable, "-m", "bench", "load", *asked],

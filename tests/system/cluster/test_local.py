@@ -1,4 +1,4 @@
-"""A cluster of real processes: it starts, serves, is alone on its folder, and loses nothing."""
+"""A local cluster starts, serves requests, locks its directory and loses no data."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ACCOUNTS = [f"account-{number}" for number in range(12)]
 
 
 async def inbox(client: AsyncClient, account: str) -> dict[str, bytes]:
-    """Message id to bytes, of everything that is there, read linearizably."""
+    """Return the bytes of every INBOX message by message ID, using linearizable listings."""
     found: dict[str, bytes] = {}
     token = ""
     while True:
@@ -48,7 +48,7 @@ async def inbox(client: AsyncClient, account: str) -> dict[str, bytes]:
 def mailraft(
     *arguments: str, folder: Path, stdin: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
-    """The command as a user runs it, in a folder."""
+    """Run the `mailraft` command as a subprocess in the given directory."""
     command = [sys.executable, "-m", "mailraft.cluster.cli", *arguments]
     return subprocess.run(
         command, cwd=folder, input=stdin, capture_output=True, timeout=60, check=False
@@ -56,7 +56,7 @@ def mailraft(
 
 
 async def test_a_restart_keeps_the_data(tmp_path: Path) -> None:
-    """Stopped and started again, with one port taken meanwhile: all mail is there."""
+    """All messages survive a cluster restart, even if another process has taken a node's port."""
     folder = tmp_path / "cluster"
     sent: dict[str, dict[str, bytes]] = {}
     async with LocalCluster(folder, OPTIONS) as cluster:
@@ -81,8 +81,8 @@ async def test_a_restart_keeps_the_data(tmp_path: Path) -> None:
                     assert await inbox(client, account) == messages
 
 
-async def test_another_shape_is_refused(tmp_path: Path) -> None:
-    """A folder's cluster keeps its number of nodes and shards."""
+async def test_different_shard_count_is_rejected(tmp_path: Path) -> None:
+    """An existing cluster cannot be restarted with a different number of shards."""
     async with LocalCluster(tmp_path, LocalOptions(nodes=1, shards=1)) as cluster:
         await cluster.wait_ready()
     with pytest.raises(ClusterError, match="has 1 shards, not 2"):
@@ -92,7 +92,7 @@ async def test_another_shape_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("count", [1, 2])
 async def test_fewer_nodes(tmp_path: Path, count: int) -> None:
-    """One or two nodes serve as well, in plain text too."""
+    """A cluster of one or two nodes serves requests, also without TLS."""
     options = LocalOptions(nodes=count, shards=2, insecure=True)
     async with LocalCluster(tmp_path, options) as cluster:
         await cluster.wait_ready()
@@ -102,8 +102,8 @@ async def test_fewer_nodes(tmp_path: Path, count: int) -> None:
             assert await inbox(client, "a") == {receipt.recipients[0].message_id: b"x"}
 
 
-async def test_a_node_that_cannot_start_is_told(tmp_path: Path) -> None:
-    """Its log's last lines are in the error, and nothing is left running."""
+async def test_node_startup_failure_is_reported(tmp_path: Path) -> None:
+    """If a node cannot start, the error reports its exit and no process is left running."""
     async with LocalCluster(tmp_path, LocalOptions(nodes=1, shards=1)) as cluster:
         await cluster.wait_ready()
     (tmp_path / "n1" / "data" / "db" / "CURRENT").write_bytes(b"damaged\n")
@@ -113,9 +113,11 @@ async def test_a_node_that_cannot_start_is_told(tmp_path: Path) -> None:
     assert [child.running for child in cluster.children()] == [False, False]
 
 
-async def test_a_node_whose_data_is_elsewhere_is_left_out(tmp_path: Path) -> None:
-    """It is not begun anew under its name: the others serve, and its address stays. An empty folder
-    in place of the data has it rebuilt. With a map alone nothing starts.
+async def test_node_without_data_directory_is_skipped(tmp_path: Path) -> None:
+    """A node whose data directory is missing is not initialized again under its old identity.
+
+    The other nodes serve requests, and the node keeps its address. An empty data directory causes a
+    rebuild. A cluster directory that contains only the cluster map does not start.
     """
     async with LocalCluster(tmp_path, LocalOptions(nodes=3, shards=1)) as cluster:
         await cluster.wait_ready()
@@ -147,7 +149,7 @@ async def test_a_node_whose_data_is_elsewhere_is_left_out(tmp_path: Path) -> Non
 
 
 class Writer:
-    """Delivers without pause, and remembers what was acknowledged."""
+    """A workload that delivers continuously and records the acknowledged messages."""
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
@@ -156,7 +158,7 @@ class Writer:
         self._stop = False
 
     async def run(self, number: int) -> None:
-        """One of many at once."""
+        """Deliver messages as one of several concurrent workers until `stop` is called."""
         for step in range(1_000_000):
             if self._stop:
                 return
@@ -173,11 +175,11 @@ class Writer:
                 self.under_way -= 1
 
     def stop(self) -> None:
-        """Each ends after the delivery that it has under way."""
+        """Make each worker exit after its current delivery."""
         self._stop = True
 
     async def reach(self, count: int) -> None:
-        """Wait until so many are acknowledged."""
+        """Wait until `count` deliveries have been acknowledged."""
         until_s = time.monotonic() + 60
         while len(self.acknowledged) < count:
             assert time.monotonic() < until_s, f"{len(self.acknowledged)} of {count} acknowledged"
@@ -185,7 +187,7 @@ class Writer:
 
 
 async def check_all(client: AsyncClient, writer: Writer) -> None:
-    """Everything acknowledged is there, once, with its bytes."""
+    """Assert that every acknowledged message is stored exactly once with the right bytes."""
     found: dict[tuple[str, str], bytes] = {}
     for account in ACCOUNTS:
         for message_id, raw in (await inbox(client, account)).items():
@@ -193,14 +195,15 @@ async def check_all(client: AsyncClient, writer: Writer) -> None:
     lost = writer.acknowledged.keys() - found.keys()
     assert not lost, f"{len(lost)} of {len(writer.acknowledged)} acknowledged messages are lost"
     assert all(found[key] == raw for key, raw in writer.acknowledged.items())
-    assert len(set(found.values())) == len(found), "a message is there twice"
+    assert len(set(found.values())) == len(found), "a message was stored twice"
     assert len(found) <= len(writer.acknowledged) + writer.failed
 
 
 @pytest.mark.slow
 async def test_kill_all_nodes_at_once(cluster: LocalCluster, client: AsyncClient) -> None:
-    """Kill -9 of all three nodes in the middle of deliveries, restart: everything acknowledged is
-    there, once, and deliveries that waited go on under their request ids.
+    """After SIGKILL of all nodes and a restart, every acknowledged message exists exactly once.
+
+    Interrupted deliveries are retried with their original request IDs.
     """
     for account in ACCOUNTS:
         await client.create_account(account)
@@ -212,7 +215,7 @@ async def test_kill_all_nodes_at_once(cluster: LocalCluster, client: AsyncClient
         cluster.kill_all_nodes()
         before = len(writer.acknowledged)
         assert len(cluster.ended()) == 3
-        assert writer.under_way == 32, "nothing was cut off"
+        assert writer.under_way == 32, "no delivery was interrupted"
         for node in cluster.nodes:
             cluster.start(node)
         await cluster.wait_ready()
@@ -223,7 +226,7 @@ async def test_kill_all_nodes_at_once(cluster: LocalCluster, client: AsyncClient
 
 @pytest.mark.slow
 async def test_kill_a_leader(cluster: LocalCluster, client: AsyncClient) -> None:
-    """Kill -9 of one leader: deliveries go on without it, and it comes back with everything."""
+    """Deliveries continue after SIGKILL of a leader, and none is lost when the node returns."""
     for account in ACCOUNTS:
         await client.create_account(account)
     writer = Writer(client)
@@ -247,7 +250,7 @@ async def test_kill_a_leader(cluster: LocalCluster, client: AsyncClient) -> None
 
 @pytest.mark.slow
 def test_up_as_a_user_runs_it(tmp_path: Path) -> None:
-    """`mailraft up`, the commands it suggests, then Ctrl-C: exit 0 and nothing left running."""
+    """`mailraft up` serves the suggested commands and stops all processes cleanly on Ctrl-C."""
     up = subprocess.Popen(
         [sys.executable, "-m", "mailraft.cluster.cli", "up", "--port", "0", "-o", "json"],
         cwd=tmp_path,
@@ -292,7 +295,7 @@ def test_up_as_a_user_runs_it(tmp_path: Path) -> None:
 
 
 def _ready(up: subprocess.Popen[bytes]) -> dict[str, Any]:
-    """What `mailraft up -o json` tells once it is ready."""
+    """Wait until `mailraft up -o json` is ready and return its parsed output."""
     assert up.stdout is not None
     lines = []
     for line in up.stdout:
@@ -313,7 +316,7 @@ def _gone(pid: int) -> bool:
 
 @pytest.mark.slow
 def test_children_end_with_their_parent(tmp_path: Path) -> None:
-    """Kill -9 of `mailraft up` itself leaves nothing running, and its folder can be used again."""
+    """After SIGKILL of `mailraft up`, its children exit and the directory can be used again."""
     command = [sys.executable, "-m", "mailraft.cluster.cli", "up", "--port", "0"]
     command += ["--nodes", "1", "--shards", "1", "-o", "json"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as up:

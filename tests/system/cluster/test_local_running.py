@@ -1,4 +1,4 @@
-"""What holds of a local cluster while it runs. The tests of this file share one."""
+"""Tests of a running local cluster. All tests in this file share one cluster."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SHARDS = 4
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def running(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
-    """Three nodes and a router, ready, with certificates."""
+    """Yield a ready cluster of three nodes and a router that uses TLS."""
     folder = tmp_path_factory.mktemp("running") / "cluster"
     async with LocalCluster(folder, LocalOptions(shards=SHARDS)) as cluster:
         await cluster.wait_ready()
@@ -35,13 +35,13 @@ async def running(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Loc
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def mail(running: LocalCluster) -> AsyncIterator[AsyncClient]:
-    """A client of it."""
+    """Yield a client of the shared cluster."""
     async with running.client(deadline_s=30.0) as client:
         yield client
 
 
-async def test_mail_goes_in_and_comes_out(mail: AsyncClient) -> None:
-    """A delivered message is listed and fetched, byte by byte, from any of its replicas."""
+async def test_delivered_message_is_readable_on_every_replica(mail: AsyncClient) -> None:
+    """A delivered message can be listed and fetched unchanged from each of its replicas."""
     raw = b"Subject: first\r\n\r\nNUL \x00, 8bit \xe9, lone CR \r, LF \n"
     await mail.create_account("alice")
     receipt = await mail.deliver(raw, to=["alice"])
@@ -74,7 +74,7 @@ async def _until_there(mail: AsyncClient, account: str, message_id: str, replica
                 return
 
 
-async def test_everybody_knows_who_leads(running: LocalCluster) -> None:
+async def test_every_shard_has_a_leader(running: LocalCluster) -> None:
     """Every shard has a leader, and it is one of the nodes."""
     leaders = await running.leaders()
     assert sorted(leaders) == [shard.id for shard in running.map.shards]
@@ -82,8 +82,8 @@ async def test_everybody_knows_who_leads(running: LocalCluster) -> None:
     assert await running.leader_of(1) == leaders[1]
 
 
-async def test_the_folder_says_who_runs(running: LocalCluster) -> None:
-    """run.json names live processes; configuration and logs of each are there."""
+async def test_run_file_lists_the_processes(running: LocalCluster) -> None:
+    """run.json lists live processes, and each of them has a log file."""
     told = runfile.read(running.folder)
     assert told is not None
     assert told.router.address == running.router_address
@@ -94,15 +94,15 @@ async def test_the_folder_says_who_runs(running: LocalCluster) -> None:
 
 
 async def test_logs_are_json(running: LocalCluster) -> None:
-    """Each line of a log file is one object with time, level and node."""
+    """Each line of a log file is a JSON object with a timestamp, level, event and node."""
     for line in (running.logs_folder / "n1.log").read_text().splitlines():
         entry = json.loads(line)
         assert entry["node"] == 1
         assert {"timestamp", "level", "event"} <= set(entry)
 
 
-async def test_it_is_for_its_owner_only(running: LocalCluster) -> None:
-    """Logs, audit logs and who runs; no folder with data, keys or settings lets others in."""
+async def test_files_are_private_to_their_owner(running: LocalCluster) -> None:
+    """Only the owner can access the logs, audit logs, run.json and the cluster's directories."""
     folder = running.folder
     files = [*folder.glob("logs/*.log"), *folder.glob("*/audit.jsonl"), folder / "run.json"]
     folders = [each for each in folder.iterdir() if each.is_dir()]
@@ -111,8 +111,8 @@ async def test_it_is_for_its_owner_only(running: LocalCluster) -> None:
     assert [each for each in (*files, *folders) if each.stat().st_mode & 0o077] == []
 
 
-async def test_a_second_start_is_refused(running: LocalCluster) -> None:
-    """One cluster a folder; the first goes on."""
+async def test_second_start_is_rejected(running: LocalCluster) -> None:
+    """A second cluster cannot start in the same directory, and the first keeps running."""
     with pytest.raises(FolderInUseError, match=rf"process {os.getpid()}"):
         async with LocalCluster(running.folder):
             pass
@@ -121,8 +121,8 @@ async def test_a_second_start_is_refused(running: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize("direct", [True, False], ids=["to the leaders", "through the router"])
-async def test_a_large_message_goes_in_and_comes_out(running: LocalCluster, direct: bool) -> None:
-    """5 MiB are uploaded, delivered to two accounts and read back, byte by byte and in a range."""
+async def test_large_message_round_trips(running: LocalCluster, direct: bool) -> None:
+    """A 5 MiB message delivered to two accounts is read back unchanged, in full and by range."""
     raw = b"Subject: large\r\n\r\n" + os.urandom(5 * 1024 * 1024)
     names = [f"large-{direct}-1", f"large-{direct}-2"]
     certs = running.certs_folder

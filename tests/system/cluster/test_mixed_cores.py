@@ -16,13 +16,13 @@ ACCOUNTS = [f"user{number}" for number in range(8)]
 
 
 def metrics(cluster, node):
-    """By name with labels."""
+    """Return a node's metric values, keyed by metric name and labels."""
     with urlopen(f"http://{cluster.metrics_address(f'n{node}')}/metrics", timeout=30) as page:
         return dict(line.rsplit(" ", 1) for line in page.read().decode().splitlines())
 
 
 def applied(cluster, node):
-    """Index, term and digest of each shard."""
+    """Return the applied index, term and digest of each shard on a stopped node."""
     store = Store.open(cluster.data_folder(node), cluster_id=cluster.map.cluster_id, node=node)
     try:
         return [store.applied(shard.id) for shard in cluster.map.shards]
@@ -30,8 +30,8 @@ def applied(cluster, node):
         store.close()
 
 
-async def test_their_digests_are_equal(cluster, client):
-    """After deliveries, appends, changes of keywords and moves."""
+async def test_python_and_native_digests_are_equal(cluster, client):
+    """All nodes have the same digests after deliveries, appends, keyword changes and moves."""
     cluster.kill(1)
     settings = cluster.data_folder(1).with_name("node.toml")
     settings.write_text("native_core = false\n" + settings.read_text())
@@ -51,7 +51,7 @@ async def test_their_digests_are_equal(cluster, client):
         kept = await client.create_mailbox(name, "Kept")
         await client.move_messages(name, ids[::3], kept.id, source="INBOX", ack=Ack.ALL)
 
-    while True:  # until no entry of upkeep was under way
+    while True:  # Retry if the kill interrupted a maintenance entry.
         await asyncio.sleep(1)
         cluster.kill_all_nodes()
         python, *native = (applied(cluster, node) for node in cluster.nodes)

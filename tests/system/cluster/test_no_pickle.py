@@ -1,5 +1,7 @@
-"""Nothing from a socket or a disk is ever unpickled: hostile pickles at every port and in every
-file of real processes, under a guard that would record it and end the process.
+"""No data from a socket or a disk is ever unpickled.
+
+The tests put pickles that create a marker file on every port and into every file of a local
+cluster. Its processes run under a guard that records any unpickling and exits.
 """
 
 from __future__ import annotations
@@ -46,16 +48,16 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
 SUPPORT = Path(hostile.__file__).parent
 ROOT = SUPPORT.parents[1]
 
-# ---- the traps work ------------------------------------------------------------------------------
+# ---- tests of the guard --------------------------------------------------------------------------
 
 WAYS = {
     "pickle.loads": "pickle.loads(data)",
     "pickle.load": "pickle.load(io.BytesIO(data))",
     "pickle.Unpickler": "pickle.Unpickler(io.BytesIO(data)).load()",
-    "one derived from it": "type('U', (pickle.Unpickler,), {})(io.BytesIO(data)).load()",
-    "the one in Python": "pickle._Unpickler(io.BytesIO(data)).load()",
-    "the one in C": "import _pickle; _pickle.loads(data)",
-    "kept from before": "before(data)",
+    "an Unpickler subclass": "type('U', (pickle.Unpickler,), {})(io.BytesIO(data)).load()",
+    "the Python implementation": "pickle._Unpickler(io.BytesIO(data)).load()",
+    "the C implementation": "import _pickle; _pickle.loads(data)",
+    "a reference taken before arming": "before(data)",
     "multiprocessing": "from multiprocessing.reduction import ForkingPickler as F; F.loads(data)",
     "pysyncobj": "import pysyncobj.pickle; pysyncobj.pickle.loads(data)",
     "rocksdict": "import rocksdict; d = rocksdict.Rdict(records + '/db'); d['k'] = [1]; d['k']",
@@ -63,7 +65,7 @@ WAYS = {
 
 
 def unpickle(tmp_path: Path, way: str, payload: bytes) -> tuple[int, Traps]:
-    """Unpickle under the guard in a process of its own; its exit status."""
+    """Unpickle in a guarded subprocess and return its exit status and the guard's records."""
     traps = Traps.below(tmp_path)
     code = f"""
 import io, pickle, sys
@@ -79,23 +81,23 @@ unpickling_guard.arm(Path(records))
 
 @pytest.mark.parametrize("way", WAYS)
 def test_the_guard_sees_every_way_to_unpickle(tmp_path: Path, way: str) -> None:
-    """Whoever unpickles is recorded and ended, before the pickle has done what it does."""
+    """The guard records any unpickling and ends the process before the pickle takes effect."""
     status, traps = unpickle(tmp_path, WAYS[way], hostile.binary(tmp_path / "marker"))
     assert status == UNPICKLED_STATUS
     assert "Traceback" not in traps.sprung()
-    assert "<string>" in traps.sprung(), "the record says where"
+    assert "<string>" in traps.sprung(), "the record must name the caller"
     assert not traps.marker.exists()
 
 
-def test_the_guard_lets_others_pass(tmp_path: Path) -> None:
-    """Bytes that nobody unpickles do nothing, and pickling is no unpickling."""
+def test_guard_allows_pickling(tmp_path: Path) -> None:
+    """The guard does not react to pickling or to bytes that are never unpickled."""
     status, traps = unpickle(tmp_path, "pickle.dumps(data)", b"")
     assert status == 0
     assert traps.sprung() == ""
 
 
 def test_the_pickles_are_hostile(tmp_path: Path) -> None:
-    """Where no guard stands they make their file: that there is none means something."""
+    """Without the guard, the pickles create the marker file, so its absence is meaningful."""
     for number, form in enumerate((hostile.text, hostile.binary)):
         marker = tmp_path / f"marker-{number}"
         payload = form(marker)
@@ -113,7 +115,7 @@ ACCOUNT = "alice"
 
 @dataclass(frozen=True, slots=True)
 class Trapped:
-    """A cluster whose processes are all guarded."""
+    """A cluster in which every process runs under the unpickling guard."""
 
     cluster: LocalCluster
     traps: Traps
@@ -125,11 +127,11 @@ class Trapped:
 
     @property
     def addresses(self) -> list[str]:
-        """Of every gRPC port."""
+        """The addresses of all gRPC listeners."""
         return [self.cluster.router_address, *(node.address for node in self.cluster.map.nodes)]
 
     def check(self) -> None:
-        """Nothing was unpickled, and every process is guarded and goes on."""
+        """Assert that nothing was unpickled and that every process is guarded and still running."""
         assert self.traps.sprung() == ""
         assert len(self.children) == NODES + 1
         for child in self.children:
@@ -139,7 +141,7 @@ class Trapped:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def trapped(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Trapped]:
-    """Guarded nodes and a guarded router, with TLS and metrics, ready."""
+    """Yield a ready cluster of guarded nodes and a guarded router, with TLS and metrics."""
     folder = tmp_path_factory.mktemp("trapped")
     traps = Traps.below(folder)
     cluster = LocalCluster(folder, LocalOptions(nodes=NODES, shards=SHARDS))
@@ -153,13 +155,15 @@ async def trapped(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Tra
         yield Trapped(cluster, traps, hostile.everyhow(traps.marker))
     finally:
         await cluster.stop()
-    assert traps.sprung() == "", "at the end of a process"
+    assert traps.sprung() == "", "data was unpickled during shutdown"
 
 
 @pytest.mark.asyncio(loop_scope="module")
 async def test_raw_bytes_at_every_port(trapped: Trapped) -> None:
-    """Pickles as the first bytes of a connection, in a TLS session that a valid certificate opened,
-    and as frames of HTTP/2 or requests of HTTP/1: at the ports of calls and of metrics.
+    """Pickles sent to the gRPC and metrics ports are not unpickled.
+
+    They are sent as the first bytes of a connection, inside an authenticated TLS session, as HTTP/2
+    frames and as HTTP/1 requests.
     """
     certs = trapped.cluster.certs_folder
     assert certs is not None
@@ -180,16 +184,16 @@ async def test_raw_bytes_at_every_port(trapped: Trapped) -> None:
 
 @pytest.mark.asyncio(loop_scope="module")
 async def test_every_call(trapped: Trapped) -> None:
-    """Every method of every service, at every process: pickles as the message, and in every field
-    of bytes or text, behind a valid account and request id too. No handler falls over, and none
-    logs what was sent.
+    """No gRPC method unpickles a request or any of its bytes or string fields.
+
+    This also holds with a valid account and request ID. No handler crashes or logs the payload.
     """
     marker = trapped.traps.marker
     payload, text, token = hostile.binary(marker), hostile.text(marker), hostile.token(marker)
     known: dict[str, str | bytes] = {"account_id": ACCOUNT, "request_id": request_ids.next()}
     for address in trapped.addresses:
         async with open_channel(address, trapped.cluster.credentials("node-1")) as channel:
-            # What grpc cannot parse it refuses in its own ways.
+            # gRPC rejects unparsable requests with status codes of its own choice.
             assert await send_instead(channel, trapped.pickles)
             answers = await send_within(channel, Filling(payload, text))
             answers += await send_within(channel, Filling(payload, text, known))
@@ -198,13 +202,13 @@ async def test_every_call(trapped: Trapped) -> None:
     trapped.check()
     for child in trapped.children:
         lines = child.log_path.read_bytes().splitlines()
-        # Lines of ours: gRPC's own core repeats what it does not understand.
+        # Only mailraft's JSON lines are checked, because the gRPC core logs input it cannot parse.
         assert [line for line in lines if line[:1] == b"{" and str(marker).encode() in line] == []
 
 
 @pytest.mark.asyncio(loop_scope="module")
 async def test_metadata(trapped: Trapped) -> None:
-    """Pickles as the values of metadata, ours, gRPC's and anybody's."""
+    """Pickles in the values of mailraft, gRPC or unknown metadata keys are not unpickled."""
     text = encode_account(hostile.text(trapped.traps.marker))
     own: list[tuple[str, str | bytes]]
     own = [(key, text) for key in (ACCOUNT_KEY, EPOCH_KEY, "authorization", "grpc-encoding")]
@@ -220,8 +224,8 @@ async def test_metadata(trapped: Trapped) -> None:
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_mail_that_is_a_pickle(trapped: Trapped, tmp_path: Path) -> None:
-    """It is mail like any other, given back byte for byte; the commands take it from files too."""
+async def test_message_that_is_a_pickle_round_trips(trapped: Trapped, tmp_path: Path) -> None:
+    """A message that is a pickle is returned unchanged by the client and by the commands."""
     async with trapped.cluster.client() as client:
         for pickle in trapped.pickles:
             receipt = await client.deliver(pickle, to=[ACCOUNT])
@@ -238,7 +242,7 @@ async def test_mail_that_is_a_pickle(trapped: Trapped, tmp_path: Path) -> None:
 
 
 async def mailraft(traps: Traps, *arguments: str) -> bytes:
-    """What the command prints, run under the guard."""
+    """Run a `mailraft` command under the guard and return its standard output."""
     process = await asyncio.create_subprocess_exec(
         *command(traps.records, CLI, *arguments), stdout=asyncio.subprocess.PIPE
     )
@@ -256,7 +260,9 @@ CAUGHT_UP_DEADLINE_S = 20.0
 
 
 def lone_node(folder: Path) -> Path:
-    """The settings of one node of three; the others will not be there."""
+    """Write and return the configuration file of one node in a cluster whose two peers never
+    start.
+    """
     nodes = [
         cluster_pb2.Node(id=number, name=f"n{number}", address=f"{ports.LOOPBACK}:{port}")
         for number, port in enumerate(ports.choose(3), 1)
@@ -272,9 +278,7 @@ def lone_node(folder: Path) -> Path:
 
 
 def hostile_frames(pickles: Sequence[bytes]) -> Iterator[raft_pb2.ExchangeRequest]:
-    """What another node may send once it is believed to lead: its log, all committed, with pickles
-    as the payload and the bodies of every entry.
-    """
+    """Yield the frames of a leader whose committed entries have pickles as payload and bodies."""
     hello = raft_pb2.Hello(
         feature_level=feature_levels.LEVEL,
         cluster_id="lone",
@@ -303,9 +307,10 @@ def hostile_frames(pickles: Sequence[bytes]) -> Iterator[raft_pb2.ExchangeReques
 
 @pytest.mark.slow
 def test_a_hostile_leader(tmp_path: Path) -> None:
-    """Pickles as entries of the log, from a node that has a certificate and keeps to the protocol,
-    get as far as the state machine, which stops its replica; so again after a restart, when they
-    come from the disk. Nothing unpickles them.
+    """Pickles in log entries from an authenticated leader are not unpickled.
+
+    They reach the state machine, which stops its replica. The same holds after a restart, when the
+    entries are read from disk.
     """
     traps, config = Traps.below(tmp_path), lone_node(tmp_path)
     pickles = hostile.everyhow(traps.marker)
@@ -331,7 +336,7 @@ def test_a_hostile_leader(tmp_path: Path) -> None:
 
 
 def lead(address: str, credentials: Credentials, pickles: Sequence[bytes]) -> None:
-    """Be a leader to the node at an address, and have it take everything."""
+    """Act as the leader of the node at `address` and replicate the pickles to it."""
     with open_sync_channel(address, credentials) as channel:
         stub = peer_service_pb2_grpc.PeerServiceStub(channel)
         stub.Exchange(hostile_frames(pickles), timeout=CAUGHT_UP_DEADLINE_S)
@@ -342,8 +347,9 @@ def lead(address: str, credentials: Credentials, pickles: Sequence[bytes]) -> No
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of a cluster of one node, which was stopped once and then killed: there is mail in
-    its tables, its blob files and its log.
+    """Return the directory of a one-node cluster that was stopped once and then killed.
+
+    As a result, its SST files, blob files and write-ahead log all contain messages.
     """
     folder = tmp_path_factory.mktemp("home") / "cluster"
     for killed in (False, True):
@@ -360,7 +366,7 @@ async def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run_all(cases: Iterable[Case], home: Path, folder: Path, traps: Traps) -> dict[str, str]:
-    """Start a process for each case. What it did, where that was not right."""
+    """Start a process for each case and return the problems found, keyed by case name."""
     wrong: dict[str, str] = {}
     with Starter(traps) as starter:
         for number, case in enumerate(cases):
@@ -372,23 +378,24 @@ def run_all(cases: Iterable[Case], home: Path, folder: Path, traps: Traps) -> di
 
 
 def what_is_wrong(ended: Ended, reads: Sequence[grpc.StatusCode], traps: Traps) -> str:
-    """A process runs, and answers every read clearly, or says in its last line why it does not."""
+    """Describe how a process misbehaved, or return an empty string if it did not.
+
+    A process must either serve reads without internal errors or exit with a clear last line.
+    """
     if not traps.armed(ended.pid):
-        return f"it was not guarded: {ended.log}"
+        return f"the process was not guarded: {ended.log}"
     if ended.served:
         bugs = {grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL} & set(reads)
-        return f"it answers {bugs}: {ended.log}" if bugs else ""
+        return f"the process responded with {bugs}: {ended.log}" if bugs else ""
     last = (ended.log.splitlines() or [""])[-1]
     clear = last.startswith("error: ") and "Traceback" not in ended.log
     refused = ended.status in (ExitCode.FAILED, ExitCode.USAGE)
-    return "" if clear and refused else f"it ended with {ended.status}: {ended.log}"
+    return "" if clear and refused else f"the process exited with {ended.status}: {ended.log}"
 
 
 @pytest.mark.slow
 def test_every_file(home: Path, tmp_path: Path) -> None:
-    """Each file that a node or a router reads, replaced by pickles and with pickles at its end: the
-    process runs, or refuses to with one clear line.
-    """
+    """A node or router whose files are replaced or extended by pickles runs or exits cleanly."""
     traps = Traps.below(tmp_path)
     pickles = hostile.everyhow(traps.marker)
     cases = [
@@ -403,8 +410,9 @@ def test_every_file(home: Path, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_every_row(home: Path, tmp_path: Path) -> None:
-    """Pickles as the values of the database, and RocksDict's settings changed to Python objects:
-    the store is opened raw all the same, and the node runs or refuses clearly.
+    """A node whose database values are pickles either runs or exits with a clear error.
+
+    The store is opened in raw mode even if the RocksDict settings ask for Python objects.
     """
     traps = Traps.below(tmp_path)
     cases = value_cases(hostile.everyhow(traps.marker))
@@ -414,9 +422,7 @@ def test_every_row(home: Path, tmp_path: Path) -> None:
 
 
 async def test_files_of_commands(home: Path, tmp_path: Path) -> None:
-    """Commands that find pickles where they look for a running cluster, for certificates or for
-    mail end with one clear line.
-    """
+    """Commands fail with a clear error if run.json, a certificate or a corpus is a pickle."""
     traps = Traps.below(tmp_path)
     pickle, text = hostile.binary(traps.marker), hostile.text(traps.marker)
     for name, content in (
@@ -444,18 +450,18 @@ async def test_files_of_commands(home: Path, tmp_path: Path) -> None:
 
 
 def run_file_of(text: str) -> object:
-    """A run.json of the right form, with the text wherever there is any."""
+    """Return well-formed run.json content with `text` in every string field."""
     process = {"name": text, "node": 1, "address": text, "pid": 1}
     told = {"cluster_id": text, "pid": 1, "certs": text}
     return {"version": 1, **told, "router": process, "nodes": [process]}
 
 
 async def failing(traps: Traps, folder: Path, module: str, *arguments: str) -> str:
-    """What a command prints that has to fail, run in a folder, under the guard."""
+    """Run a command that must fail under the guard, and return its output."""
     process = await asyncio.create_subprocess_exec(
         *command(traps.records, module, *arguments),
         cwd=folder,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},  # examples/ is in no package
+        env={**os.environ, "PYTHONPATH": str(ROOT)},  # examples/ is not installed.
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
     )

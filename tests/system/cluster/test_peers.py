@@ -1,4 +1,4 @@
-"""Who may speak as a node: the holder of that node's certificate, and nobody else."""
+"""Only the holder of a node's certificate can act as that node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DEADLINE_S = 10.0
 
 @pytest.mark.timeout(120)
 async def test_only_a_node_speaks_as_that_node(cluster: LocalCluster) -> None:
-    """A client's, the router's or another node's certificate opens no stream as node 2."""
+    """The certificate of a client, router, admin or other node cannot open a stream as node 2."""
     for name in ("client", "router", "admin", "node-3"):
         async with open_channel(cluster.address_of(1), cluster.credentials(name)) as channel:
             stub = peer_service_pb2_grpc.PeerServiceStub(channel)
@@ -48,7 +48,7 @@ async def test_only_a_node_speaks_as_that_node(cluster: LocalCluster) -> None:
 
 @pytest.mark.timeout(120)
 async def test_only_an_administrator_audits(cluster: LocalCluster) -> None:
-    """No client, router or node may have a node read all that it stores."""
+    """Clients, routers and nodes are not allowed to start an audit of a node's stored bodies."""
     request = audit_service_pb2.AuditBodiesRequest(group=1)
     for name in ("client", "router", "node-1", "node-2"):
         async with open_channel(cluster.address_of(1), cluster.credentials(name)) as channel:

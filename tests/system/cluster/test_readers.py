@@ -1,4 +1,4 @@
-"""A short form of `make readers`: random calls beside a model, while processes die."""
+"""A short run of `make readers`, which checks random calls against a model during kills."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(240)]
 SECONDS = 15.0
 
 
-async def test_readers_see_what_is_there(tmp_path: Path) -> None:
-    """No reader that follows an account misses anything, whatever happens to the processes."""
+async def test_readers_agree_with_the_model(tmp_path: Path) -> None:
+    """A reader that follows an account misses no change while processes are killed."""
     report = Report(random.randrange(1 << 32))
     try:
         await run(tmp_path / "cluster", report, SECONDS)

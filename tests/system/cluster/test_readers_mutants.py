@@ -1,4 +1,4 @@
-"""Faults that readers met once, brought back on purpose: random calls find each of them."""
+"""Mutation tests that reintroduce past bugs to show that the reader checks detect them."""
 
 from __future__ import annotations
 
@@ -18,28 +18,31 @@ SECONDS = 180.0
 
 
 async def check_found(folder: Path, kind: str) -> None:
-    """Random calls show a fault of this kind before long, and of no other."""
+    """Assert that random calls detect a violation of this kind and of no other kind."""
     report = Report(seed=1)
     await run(folder / "cluster", report, SECONDS, enough=lambda: report.faults.total() > 0)
     print(report)
     assert set(report.faults) == {kind}
 
 
-async def test_a_watch_that_no_read_shows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The session does not note what a watch tells."""
+async def test_session_that_ignores_watches_is_detected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The checks detect a session that does not record the states reported by a watch."""
     monkeypatch.setattr(noting, "watched", lambda *_: None)
     await check_found(tmp_path, "SESSION shows what a watch told")
 
 
-async def test_a_token_that_forgets_deletions(
+async def test_token_that_omits_deletions_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever is handed the session is shown an account that it deleted."""
+    """The checks detect a session token that lets its recipient read a deleted account."""
 
     def without_the_gone(session: Session) -> str:
         kept = Session()
         for account_id in list(session._states):
-            kept.observe(account_id, session.state_of(account_id))  # "" of one that is gone
+            # It is "" for a deleted account.
+            kept.observe(account_id, session.state_of(account_id))
         return str(honest(kept))
 
     honest = Session.token.fget  # type: ignore[attr-defined]  # a property
@@ -55,9 +58,9 @@ async def test_a_token_that_forgets_deletions(
         ("undelete_what_is_cleared", "undelete_messages as the model says"),
     ],
 )
-async def test_nodes_that_miss_something(
+async def test_mutant_nodes_are_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str, kind: str
 ) -> None:
-    """Each breaks one promise, and nothing else."""
+    """Each mutant node violates exactly the expected guarantee."""
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", partial(MutantChild, mutant))
     await check_found(tmp_path, kind)

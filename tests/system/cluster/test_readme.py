@@ -1,4 +1,4 @@
-"""What the README and the page of client recipes show runs as printed, and prints what they say."""
+"""The examples in the README and in docs/client.md run and print the documented output."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ PRINTED_ADDRESS, PRINTED_CERTS = "127.0.0.1:7400", ".mailraft/certs"
 
 
 def examples(page: str) -> list[str]:
-    """Its blocks of Python."""
+    """Return the Python code blocks of a Markdown page."""
     text = (ROOT / page).read_text(encoding="utf-8")
     return re.findall(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
 
 
 def test_the_client_example_is_short() -> None:
-    """The first example is about ten lines: what a newcomer reads before deciding to stay."""
+    """The first README example stays at about ten lines, so that a newcomer can read it quickly."""
     lines = [line for line in examples("README.md")[0].splitlines() if line.strip()]
     assert len(lines) <= 11
 
@@ -30,9 +30,9 @@ def test_the_client_example_is_short() -> None:
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("page", ["README.md", "docs/client.md"])
 def test_examples_run_as_printed(page: str, cluster: LocalCluster) -> None:
-    """All blocks of a page as one program, twice: what a line prints is the comment behind it.
+    """The code blocks of a page run twice as one program, and each print matches its comment.
 
-    Only the address and the folder of the running cluster are put in for the printed ones.
+    Only the address and the certificate directory are replaced with those of the test cluster.
     """
     code = "\n".join(examples(page))
     assert PRINTED_ADDRESS in code

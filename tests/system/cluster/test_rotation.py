@@ -1,4 +1,4 @@
-"""Certificates and their authority are changed under load, on real processes: no call fails."""
+"""No call fails while the certificates and the CA of a real cluster are rotated under load."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.certs.authority import Step
 from mailraft.cluster.ops.local.cluster import LocalCluster
 
-BETWEEN_S = 2.5  # long enough for everybody to have looked at the files
+BETWEEN_S = 2.5  # Every process reloads its certificate files within this time.
 DEADLINE_S = 20.0
 ACCOUNT = "rotated"
 
 
 @pytest.mark.timeout(120)
 async def test_no_call_fails_while_certificates_rotate(cluster: LocalCluster) -> None:
-    """New certificates, then a new authority in its three steps; then the old one opens nothing."""
+    """Calls succeed during certificate and three-step CA rotation, and the old CA is then
+    rejected.
+    """
     folder = cluster.certs_folder
     assert folder is not None
     old = folder.parent / "old-certs"
@@ -50,7 +52,7 @@ async def test_no_call_fails_while_certificates_rotate(cluster: LocalCluster) ->
             before = calls
             authority.roll(folder, step)
         await asyncio.sleep(BETWEEN_S)
-        assert calls > before  # they went on
+        assert calls > before  # The calls continued during the last step.
         ended = True
     print(f"{calls} calls, none failed")
     async with AsyncClient(target, certs=old, deadline_s=2.0, direct=False) as stranger:

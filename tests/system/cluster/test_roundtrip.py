@@ -1,4 +1,7 @@
-"""Mail that goes in, out and in again, by the commands: `make roundtrip CORPUS=folder` for more."""
+"""Round-trip test of the import and export commands.
+
+`make roundtrip CORPUS=directory` runs it with another corpus.
+"""
 
 from __future__ import annotations
 
@@ -26,19 +29,19 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(900)]
 
 CORPUS = Path(os.environ.get("MAILRAFT_ROUNDTRIP_CORPUS") or default_path())
 COMMAND_DEADLINE_S = 600.0
-FETCHES = 16  # at the same time
-# Exit status of an import that skipped something, and said so.
+FETCHES = 16  # This many fetches run concurrently.
+# An import exits with this status if it skipped a message.
 SKIPPED = 1
 
 
 class Commands:
-    """`mailraft mail` against a cluster."""
+    """A helper that runs `mailraft mail` commands against a cluster."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._where = ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
 
     async def run(self, *arguments: str, may_skip: bool = False) -> dict[str, object]:
-        """What a command tells."""
+        """Run a `mailraft mail` subcommand and return its parsed JSON output."""
         return await asyncio.to_thread(self._run, arguments, may_skip)
 
     def _run(self, arguments: tuple[str, ...], may_skip: bool) -> dict[str, object]:
@@ -53,14 +56,14 @@ class Commands:
         )
         allowed = (0, SKIPPED) if may_skip else (0,)
         assert done.returncode in allowed, done.stderr.decode()
-        # With something skipped an error follows what was done.
+        # If a message was skipped, an error object follows the result.
         answer: dict[str, object]
         answer, _ = json.JSONDecoder().raw_decode(done.stdout.decode())
         return answer
 
 
 async def digests(client: AsyncClient, account: str) -> list[str]:
-    """SHA-256 of each message's bytes, as they are fetched, in the order of the UIDs."""
+    """Return the SHA-256 digest of each of the account's messages, in UID order."""
     ids = [each.id async for each in client.iter_messages(account, page_size=500)]
     found: list[str] = []
     for start in range(0, len(ids), FETCHES):
@@ -70,11 +73,12 @@ async def digests(client: AsyncClient, account: str) -> list[str]:
     return found
 
 
-async def test_what_goes_out_and_in_again_is_the_same(
+async def test_export_and_reimport_preserve_messages(
     cluster: LocalCluster, client: AsyncClient, tmp_path: Path
 ) -> None:
-    """Every message of the corpus: imported, exported as mbox and as Maildir, and each imported
-    again, has the bytes that it had in its file, and their order. What is skipped is told.
+    """Exporting a corpus as mbox or Maildir and importing it again preserves bytes and order.
+
+    The import reports every message that it skips.
     """
     expected, problems = [], 0
     for each in Files(CORPUS, UPLOAD_MAX_BYTES):

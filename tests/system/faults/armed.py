@@ -1,4 +1,4 @@
-"""Nodes with failpoints, and with logs that are compacted early: started by start_armed.py."""
+"""Node processes with failpoints and early log compaction, started through start_armed.py."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ from mailraft.cluster.ops.local.child import Child
 
 CLI = "mailraft.cluster.cli"
 STARTER = str(Path(__file__).with_name("start_armed.py"))
-# Instead of 20,000: a node that was away for a short time is caught up by a snapshot.
+# The default is 20,000. With a short log, a briefly absent node needs a snapshot to catch up.
 ENTRIES_MAX = 60
 
 
 class ArmedChild(Child):
-    """As LocalCluster starts it; `failpoints` holds from its next start on, `later` from `arm`."""
+    """A child process with failpoints.
+
+    `failpoints` takes effect at the next start, and `later` takes effect when `arm` is called.
+    """
 
     later = ""
     entries_max = ENTRIES_MAX
@@ -33,5 +36,5 @@ class ArmedChild(Child):
         super().start()
 
     def arm(self) -> None:
-        """Make it fail as `later` says."""
+        """Activate the failpoints in `later` in the running process."""
         os.kill(self.pid, signal.SIGUSR2)

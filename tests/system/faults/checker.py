@@ -1,9 +1,9 @@
-"""Is a recorded history linearizable per account, and is everything acknowledged there, once?
+"""Checks that a history is linearizable per account and stores each acknowledged write once.
 
-The messages that are there at the end are in UID order, which has to be MODSEQ order: that is the
-order of all writes, those without an answer too. A read stands behind the write whose MODSEQ is in
-the state that it answered. So no order has to be searched for: it is given, and what is checked is
-that it agrees with real time and that each read saw what precedes it. The cost is that of sorting.
+The final messages are in UID order, which must equal MODSEQ order. This is the order of all writes,
+including those that got no response. A read is ordered after the write whose MODSEQ it returned.
+The checker therefore does not search for an order. It only verifies that this order agrees with
+real time and that each read saw the preceding writes, at the cost of a sort.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ class Broken(Enum):
     LOST = "lost"
     DOUBLED = "doubled"
     INVENTED = "invented"
-    CHANGED = "changed"  # acknowledged with another place than it has
+    CHANGED = "changed"  # The stored UID, MODSEQ or ID differs from the acknowledged one.
     STALE = "stale"
-    READ_YOUR_WRITES = "a session did not read what it wrote"
-    MONOTONIC_READS = "a session did not read what it had read"
-    WRITES_FOLLOW_READS = "a session wrote before what it had read"
+    READ_YOUR_WRITES = "read-your-writes violated"
+    MONOTONIC_READS = "monotonic reads violated"
+    WRITES_FOLLOW_READS = "writes-follow-reads violated"
     REORDERED = "reordered"
     WRONG_CONTENT = "wrong content"
 
@@ -40,7 +40,7 @@ class Violation:
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """A message as it is there at the end; `number` is that of the delivery that made it."""
+    """A message in the final state. `number` identifies the delivery that created it."""
 
     number: int
     uid: int
@@ -49,7 +49,10 @@ class Stored:
 
 
 def check(history: History, final: Mapping[str, Sequence[Stored]]) -> list[Violation]:
-    """All that is wrong. `final`: every account's messages, read when all was quiet again."""
+    """Return all consistency violations in the history.
+
+    `final` holds each account's messages, read after the load has stopped.
+    """
     found: list[Violation] = []
     for account, operations in by_account(history.operations).items():
         messages = sorted(final.get(account, ()), key=lambda message: message.uid)
@@ -62,7 +65,9 @@ def check(history: History, final: Mapping[str, Sequence[Stored]]) -> list[Viola
 
 def _check_order(account: str, messages: Sequence[Stored]) -> list[Violation]:
     return [
-        Violation(Broken.REORDERED, f"{account}: UID {b.uid} > {a.uid}, MODSEQ not: {a} {b}")
+        Violation(
+            Broken.REORDERED, f"{account}: UID {b.uid} > {a.uid}, but the MODSEQ is not: {a} {b}"
+        )
         for a, b in pairwise(messages)
         if a.uid == b.uid or a.modseq >= b.modseq
     ]
@@ -74,9 +79,9 @@ def _check_writes(operations: Sequence[Operation], messages: Sequence[Stored]) -
     there: dict[int, Stored] = {}
     for message in messages:
         if message.number not in sent:
-            found.append(Violation(Broken.INVENTED, f"nobody delivered {message}"))
+            found.append(Violation(Broken.INVENTED, f"{message} was never delivered"))
         elif message.number in there:
-            text = f"{sent[message.number]} is there as {there[message.number]} and {message}"
+            text = f"{sent[message.number]} is stored as {there[message.number]} and {message}"
             found.append(Violation(Broken.DOUBLED, text))
         there.setdefault(message.number, message)
     for operation in sent.values():  # tidy: a plain dict
@@ -84,28 +89,28 @@ def _check_writes(operations: Sequence[Operation], messages: Sequence[Stored]) -
             continue
         stored = there.get(operation.number)
         if stored is None:
-            found.append(Violation(Broken.LOST, f"{operation} is not there"))
+            found.append(Violation(Broken.LOST, f"{operation} is not stored"))
         elif (stored.uid, stored.modseq, stored.message_id) != (
             operation.uid,
             operation.modseq,
             operation.message_id,
         ):
-            found.append(Violation(Broken.CHANGED, f"{operation} is there as {stored}"))
+            found.append(Violation(Broken.CHANGED, f"{operation} is stored as {stored}"))
     return found
 
 
 def _check_reads(operations: Sequence[Operation], messages: Sequence[Stored]) -> list[Violation]:
-    """Each read saw exactly the writes up to its state. Fetches are of acknowledged messages."""
+    """Check that each listing saw exactly the writes up to its state and each fetch succeeded."""
     found: list[Violation] = []
     modseqs = [message.modseq for message in messages]
     incarnations = {each.incarnation for each in operations if any(each.incarnation)}
     if len(incarnations) > 1:
-        found.append(Violation(Broken.WRONG_CONTENT, f"account was born again: {incarnations}"))
+        found.append(Violation(Broken.WRONG_CONTENT, f"the account was recreated: {incarnations}"))
     for operation in operations:
         if operation.outcome is Outcome.MISSING:
-            found.append(Violation(Broken.STALE, f"{operation} did not see what it must"))
+            found.append(Violation(Broken.STALE, f"{operation} missed an acknowledged write"))
         elif operation.outcome is Outcome.WRONG:
-            found.append(Violation(Broken.WRONG_CONTENT, f"{operation} answered other bytes"))
+            found.append(Violation(Broken.WRONG_CONTENT, f"{operation} returned the wrong bytes"))
         elif operation.kind is Kind.LIST and operation.acknowledged:
             count = bisect_right(modseqs, operation.modseq)
             newest = [each.uid for each in messages[:count][::-1][: len(operation.newest_uids)]]
@@ -117,7 +122,7 @@ def _check_reads(operations: Sequence[Operation], messages: Sequence[Stored]) ->
 
 @dataclass(frozen=True, slots=True)
 class _Placed:
-    """An operation and where it stands: a read behind the write up to which it saw."""
+    """An operation and its position in the total order. A read follows the last write it saw."""
 
     operation: Operation
     place: int
@@ -137,7 +142,7 @@ def _placed(operations: Sequence[Operation], messages: Sequence[Stored]) -> list
 
 
 class _Floor:
-    """The furthest place among operations that were complete before a moment."""
+    """An index of the highest position among the operations that completed before a given time."""
 
     def __init__(self, placed: Iterable[_Placed]) -> None:
         ordered = sorted(placed, key=lambda each: each.operation.end_s)
@@ -150,7 +155,7 @@ class _Floor:
 
 
 class _SessionFloor:
-    """The same of one session: what it wrote, what it read."""
+    """The highest positions that one session had written and read before a given time."""
 
     def __init__(self, placed: Sequence[_Placed]) -> None:
         self.written = _Floor(each for each in placed if each.operation.kind is Kind.DELIVER)
@@ -158,8 +163,10 @@ class _SessionFloor:
 
 
 def _check_real_time(placed: Sequence[_Placed]) -> list[Violation]:
-    """What was complete before another began stands before it: before a write, always; before a
-    read, as far as its level and its own words promise.
+    """Check that the order of the operations agrees with real time.
+
+    A write must follow every operation that completed before it began. A read must do so as far as
+    its consistency level and its reported staleness promise.
     """
     complete = _Floor(placed)
     of_session: dict[int, list[_Placed]] = {}
@@ -175,20 +182,20 @@ def _check_real_time(placed: Sequence[_Placed]) -> list[Violation]:
 
 
 def _check_write(write: _Placed, complete: _Floor, own: _SessionFloor) -> Iterator[Violation]:
-    """Unlike a read it needs a place of its own."""
+    """Yield violations unless the write is strictly after all previously completed operations."""
     start_s = write.operation.start_s
     if write.place <= (highest := own.read.before(start_s)):
-        text = f"{write.operation} stands before {highest // 2}, which its session had read"
+        text = f"{write.operation} precedes {highest // 2}, which its session had read"
         yield Violation(Broken.WRITES_FOLLOW_READS, text)
     if write.place <= (highest := complete.before(start_s)):
-        text = f"{write.operation} stands before what was complete at {highest // 2}"
+        text = f"{write.operation} precedes the completed operation at {highest // 2}"
         yield Violation(Broken.REORDERED, text)
 
 
 def _check_read(read: _Placed, complete: _Floor, own: _SessionFloor) -> Iterator[Violation]:
     operation = read.operation
     if operation.bound_s < operation.age_s < NEVER:
-        yield Violation(Broken.STALE, f"{operation} says itself that it is too old")
+        yield Violation(Broken.STALE, f"{operation} reports an age above its bound")
     if read.place < (highest := complete.before(operation.shows_s)):
         text = f"{operation} did not see {highest // 2}, complete before {operation.shows_s:.3f}"
         yield Violation(Broken.STALE, text)

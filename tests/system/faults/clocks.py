@@ -1,4 +1,4 @@
-"""Nodes whose wall clock can jump: libfaketime, never the machine's own clock."""
+"""Node processes whose wall clock can jump. libfaketime leaves the system clock unchanged."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from pathlib import Path
 
 from mailraft.cluster.ops.local.child import Child
 
-# A jump is seen after at most so long.
+# A process sees a clock jump after at most this many seconds.
 SEEN_S = 1
 
 
 def faketime_library() -> Path | None:
-    """That for programs with threads; None: it is not installed."""
+    """Return the path of the thread-safe libfaketime, or None if it is not installed."""
     return next(iter(sorted(Path("/usr/lib").glob("**/faketime/libfaketimeMT.so.1"))), None)
 
 
 class JumpingChild(Child):
-    """As LocalCluster starts it, with a wall clock that `jump` sets off by so much."""
+    """A child process whose wall clock can be shifted with `jump`."""
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
         super().__init__(name, arguments, log_path)
@@ -29,13 +29,13 @@ class JumpingChild(Child):
             f"FAKETIME_TIMESTAMP_FILE={self._offset}",
             f"FAKETIME_CACHE_DURATION={SEEN_S}",
             "FAKETIME_DONT_FAKE_MONOTONIC=1",
-            # Its repair of waits on that clock is for old C libraries; with it waits spin.
+            # This workaround is meant for old C libraries, and it makes timed waits spin.
             "FAKETIME_FORCE_MONOTONIC_FIX=0",
         )
         self._command = (*faked, *self._command)
 
     def jump(self, offset_s: int) -> None:
-        """From now on the clock is so far off, in seconds."""
+        """Set the offset of the process's wall clock, in seconds."""
         fresh = self._offset.with_suffix(".new")
         fresh.write_text(f"{offset_s:+d}\n", "ascii")
-        fresh.replace(self._offset)  # never read half written
+        fresh.replace(self._offset)  # The process must never read a partial file.

@@ -1,4 +1,4 @@
-"""The summary of `make faults`, and the clusters that faults are injected into."""
+"""Cluster fixtures for fault injection, and the summary table of `make faults`."""
 
 from __future__ import annotations
 
@@ -18,15 +18,13 @@ OPTIONS = LocalOptions(shards=4)
 
 @pytest.fixture(scope="session", autouse=True)
 def compiled(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Nodes start from compiled files, as they do wherever Python may write them: else most of the
-    time until a node serves again is that of compiling.
-    """
+    """Let nodes cache their bytecode, because compiling would otherwise dominate recovery times."""
     if os.environ.pop("PYTHONDONTWRITEBYTECODE", None) is not None:
         os.environ["PYTHONPYCACHEPREFIX"] = str(tmp_path_factory.mktemp("compiled"))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """The table of all that ran."""
+    """Print the table of all fault scenarios that ran."""
     if ROWS:
         terminalreporter.section("faults")
         for line in table():
@@ -35,7 +33,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Three nodes and a router, ready."""
+    """Yield a ready cluster of three nodes and a router."""
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as running:
         await running.wait_ready()
         yield running
@@ -43,7 +41,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
 
 @pytest.fixture
 async def proxied(tmp_path: Path) -> AsyncIterator[ProxiedCluster]:
-    """The same, with a network between the nodes that can be cut."""
+    """Yield a ready cluster whose network links between nodes can be cut."""
     async with ProxiedCluster(tmp_path / "cluster", OPTIONS) as running:
         await running.wait_ready()
         yield running
@@ -51,7 +49,7 @@ async def proxied(tmp_path: Path) -> AsyncIterator[ProxiedCluster]:
 
 @pytest.fixture
 async def armed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
-    """The same, with nodes that can die at failpoints, and two shards with short logs."""
+    """Yield a ready cluster whose nodes have failpoints, with two shards and short Raft logs."""
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", ArmedChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=2)) as running:
         await running.wait_ready()
