@@ -1,7 +1,8 @@
-"""Writes the samples of the version that is worked on, as serialized by the code of today.
+"""Write the golden samples of the version in development, serialized by the current code.
 
-That is the one in pyproject.toml, without its ".dev": what a release wrote must be readable for
-ever, and is never written again. Only for types whose sample no earlier version holds already.
+The version is the one in pyproject.toml without its ".dev" suffix. Data written by a release must
+stay readable, so released samples are never rewritten. A sample is written only if no earlier
+version already has an identical one.
 """
 
 from __future__ import annotations
@@ -18,16 +19,16 @@ from releases import CHANGELOG, releases  # noqa: E402
 
 
 def version_to_come() -> str:
-    """The version whose samples may still change."""
+    """Return the unreleased version, whose samples may still change."""
     version: str = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     version = version.partition(".dev")[0]
     if version in {release.version for release in releases(CHANGELOG.read_text("utf-8"))}:
-        raise SystemExit(f"{version} is released: name the next version in pyproject.toml")
+        raise SystemExit(f"{version} is already released; set the next version in pyproject.toml")
     return version
 
 
 def main() -> None:
-    """Write what is new or has changed."""
+    """Write the samples that are new or have changed."""
     version = version_to_come()
     earlier = {path.name for path in FOLDER.iterdir() if path.is_dir()} - {version}
     for kind in stored_types():

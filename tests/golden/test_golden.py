@@ -1,6 +1,6 @@
-"""Data of every release can be read: the bytes in this folder, to the values beside them.
+"""Tests that the stored bytes of every release decode to the values recorded next to them.
 
-When a test here fails: tests/golden/make.py.
+If a stored type or field has no sample yet, run tests/golden/make.py.
 """
 
 import subprocess
@@ -18,21 +18,21 @@ FILES = sorted(FOLDER.glob("*/*.hex"))
 
 
 def read(kind: type[Message], name: str) -> list[Message]:
-    """The samples of a type, of every release that has one."""
+    """Return the decoded samples of a type from every release that has one."""
     samples = [path.read_text() for path in FILES if path.stem == name]
     return [kind.FromString(bytes.fromhex(text)) for text in samples]
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.name}-{path.stem}")
-def test_what_a_release_wrote_reads_as_it_was_meant(path: Path) -> None:
-    """Today's code reads every sample of every release to the values it had then."""
+def test_released_samples_decode_to_recorded_values(path: Path) -> None:
+    """The current code decodes every sample of every release to its original values."""
     message = TYPES[path.stem].FromString(bytes.fromhex(path.read_text()))
     assert text_of(message) == path.with_suffix(".txt").read_text()
 
 
 @pytest.mark.parametrize("name", sorted(TYPES))
 def test_every_stored_type_has_a_sample(name: str) -> None:
-    """No record or command, and no field of one, without bytes that hold later versions to it."""
+    """Every field of every record and command has a sample that later versions must decode."""
     kind = TYPES[name]
     covered = {field for message in read(kind, name) for field in covers(message)}
     assert covered == covers(sample(kind)), "run tests/golden/make.py"
@@ -40,7 +40,7 @@ def test_every_stored_type_has_a_sample(name: str) -> None:
 
 
 def test_no_stored_type_has_a_map() -> None:
-    """A map serializes in no defined order: replicas would differ in bytes."""
+    """Stored types have no map fields, whose undefined order would make replicas differ."""
     for kind in stored_types():
         for field in kind.DESCRIPTOR.fields:
             nested = field.message_type
@@ -50,13 +50,13 @@ def test_no_stored_type_has_a_map() -> None:
 @pytest.mark.parametrize(
     "release", releases(CHANGELOG.read_text("utf-8")), ids=lambda it: it.version
 )
-def test_what_a_release_wrote_is_never_written_again(release: Release) -> None:
-    """Its folder is as it was in the commit of the release."""
+def test_released_samples_are_unchanged(release: Release) -> None:
+    """The sample directory of a release is identical to that in the release commit."""
     if release.commit is None:
-        pytest.skip("its commit is recorded with the next one")
+        pytest.skip("the commit of this release is not recorded in the changelog yet")
     folder = f"tests/golden/{release.version}"
     command = ("git", "diff", "--name-only", release.commit, "--", folder)
     changed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     if changed.returncode != 0:
-        pytest.skip(f"no history to compare with: {changed.stderr.strip()}")
+        pytest.skip(f"no git history to compare with: {changed.stderr.strip()}")
     assert changed.stdout == ""

@@ -1,4 +1,4 @@
-"""All that an account shows, alike at each replica: to see that a call changed nothing."""
+"""Snapshots of an account from every replica, used to check that a call changed nothing."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ from plain_stubs import CALL_DEADLINE_S, Door, refusal_of
 
 INBOX = common_pb2.MAILBOX_ROLE_INBOX
 PAGE_SIZE = 1_000
-# Bodies that one log entry could have left behind.
+# The ordinals of the bodies that one log entry could have left behind.
 ORDINALS = range(2)
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Equal exactly if everything that can be read of the account is."""
+    """The readable state of an account. Two snapshots are equal only if all of it is equal."""
 
     state: str
-    account: bytes  # quota, what is used of it, counts
-    mailboxes: tuple[bytes, ...]  # with their counts
-    messages: tuple[bytes, ...]  # of the INBOX
+    account: bytes  # quota, usage and counters
+    mailboxes: tuple[bytes, ...]  # including their counters
+    messages: tuple[bytes, ...]  # the messages in INBOX
     uids: tuple[int, ...]
 
 
 async def take(router: Door, shard: cluster_pb2.Shard, account: str) -> tuple[Snapshot, int]:
-    """What every replica shows now, and the log index that it was read at.
+    """Return the account's current snapshot and the log index at which it was read.
 
-    Fails if two replicas differ.
+    Fail if two replicas return different data.
     """
     now = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LINEARIZABLE)
     request = account_pb2.GetAccountRequest(account_id=account, read_options=now)
@@ -48,16 +48,16 @@ async def take(router: Door, shard: cluster_pb2.Shard, account: str) -> tuple[Sn
     seen = [
         await _at(router, account, newest.state, replica.replica_id) for replica in shard.replicas
     ]
-    assert set(seen) == {seen[0]}, "replicas of one shard differ at one state"
+    assert set(seen) == {seen[0]}, "replicas of one shard return different data for the same state"
     return seen[0], newest.served.index
 
 
 @asynccontextmanager
 async def unchanged(router: Door, shard: cluster_pb2.Shard, *accounts: str) -> AsyncIterator[None]:
-    """Fails if what is done meanwhile changes any of the accounts, all of one shard.
+    """Fail if the enclosed block changes any of the accounts, which must be on one shard.
 
-    Nothing may be left behind out of sight either: no log entry of the meantime holds bytes that
-    one of the accounts could read.
+    The block must not leave hidden data either: no log entry written in the meantime may hold a
+    body that one of the accounts can read.
     """
     before = [await take(router, shard, account) for account in accounts]
     yield
@@ -100,7 +100,7 @@ async def _at(router: Door, account: str, state: str, replica: int) -> Snapshot:
         timeout=CALL_DEADLINE_S,
     )
     for reply in (found, mailboxes, messages, uids):
-        assert reply.state == state, "somebody else changed the account"
+        assert reply.state == state, "the account was changed concurrently"
         assert reply.served.replica_id == replica
     assert not mailboxes.next_page_token
     assert not messages.next_page_token

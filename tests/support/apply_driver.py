@@ -1,5 +1,6 @@
-"""A Driver on state machines alone: two replicas, fed the same entries, that must never differ.
-One of them runs the native core, the other never does.
+"""A Driver that applies the same entries to two state machines, which must never differ.
+
+One state machine uses the native core and the other uses only Python.
 """
 
 from __future__ import annotations
@@ -32,17 +33,17 @@ _ORDERS = {
     "received": queries.Order.RECEIVED_ASCENDING,
     "-received": queries.Order.RECEIVED_DESCENDING,
 }
-_CHORES_MAX = 10_000  # steps that are due at one time: past it they never end
+_CHORES_MAX = 10_000  # more maintenance steps than this at one time indicate an endless loop
 
 
 class AppliedView(View, Protocol):
-    """A view that effects can be carried out on."""
+    """A state machine view to which effects can be applied."""
 
     def apply(self, effects: Iterable[Effect]) -> None: ...
 
 
 class ApplyDriver:
-    """Implements mailbox_driver.Driver."""
+    """A `mailbox_driver.Driver` that calls two state machines directly, without a node."""
 
     def __init__(self) -> None:
         self.views: tuple[AppliedView, AppliedView] = (DictView(), DictView())
@@ -63,13 +64,13 @@ class ApplyDriver:
         return [seen.outcome(reply) for reply in self.propose(*proposals)]
 
     def propose(self, *proposals: Proposal) -> list[command_pb2.Reply]:
-        """Proposals as one entry."""
+        """Apply the proposals as one log entry and return their replies."""
         payload, packed = self.machines[0].encode(proposals)
-        index = len(self.entries) + 2  # 1 is the group's birth
+        index = len(self.entries) + 2  # index 1 is the entry that creates the group
         return self.apply(Entry(index, 1, EntryKind.COMMAND, payload, packed))
 
     def apply(self, entry: Entry) -> list[command_pb2.Reply]:
-        """Feeds both replicas; fails if they differ in a byte."""
+        """Apply an entry to both replicas, and fail if their results differ in any byte."""
         one, other = (
             machine.apply(view, entry)
             for machine, view in zip(self.machines, self.views, strict=True)
@@ -95,10 +96,10 @@ class ApplyDriver:
             if not due:
                 return steps
             self.step()
-        raise AssertionError("work that is due never ends")
+        raise AssertionError("the scheduled maintenance tasks never finish")
 
     def step(self) -> None:
-        """One step of what is due."""
+        """Run one step of the scheduled maintenance tasks."""
         (command,) = chores.due_commands(self.view, self.now_ms, 1)
         command.time_ms = self.now_ms
         (reply,) = self.propose(Proposal(command))
@@ -190,7 +191,7 @@ class ApplyDriver:
 def mailbox_at(
     view: View, account_id: str, names: Sequence[str]
 ) -> record_pb2.MailboxRecord | None:
-    """The mailbox at a path of names from the top, if there is one."""
+    """Return the mailbox whose path from the top level is `names`, or None."""
     listed, following = queries.mailboxes(view, account_id, 0, queries.ROWS_MAX)
     assert not following
     at = {(each.parent, each.name): each for each in listed}

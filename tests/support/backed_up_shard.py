@@ -1,4 +1,4 @@
-"""A shard without nodes: an engine and the state machine, and what a backup would read of them."""
+"""A shard made of an engine and a state machine, without a node, for backup tests."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ STEP_BYTES = 256 * 1024
 
 
 class BackedUpShard:
-    """Times are milliseconds since START_MS."""
+    """A single replica that can be backed up. Times are milliseconds since START_MS."""
 
     def __init__(self, folder: Path) -> None:
         self.engine = Store.open(folder, cluster_id=CLUSTER, node=1)
@@ -60,14 +60,14 @@ class BackedUpShard:
         return self.engine.applied(GROUP)[0]
 
     def do(self, *commands: command_pb2.Command, raw: bytes | None = None) -> None:
-        """One entry; `raw` is the body of its only command."""
+        """Apply the commands as one log entry. `raw` is the body if there is only one command."""
         packed = () if raw is None else (bodies.pack(raw),)
         payload, own = self._machine.encode([Proposal(each, packed) for each in commands])
-        last = self.engine.load(GROUP).last_index  # the log begins behind the entry of its birth
+        last = self.engine.load(GROUP).last_index  # the log starts after the group's creation entry
         self.take([Entry(last + 1, self._term, EntryKind.COMMAND, payload, own)])
 
     def take(self, entries: Iterable[Entry]) -> None:
-        """Append and apply entries, of another replica perhaps."""
+        """Append and apply entries, which may come from another replica."""
         for entry in entries:
             self.engine.write([AppendEntries(GROUP, (entry,))])
             self._apply(entry)
@@ -85,7 +85,7 @@ class BackedUpShard:
             self.configuration_version = configuration_of(entry).version
 
     def force(self) -> None:
-        """The other replicas are lost for good: this one goes on alone, and elects itself."""
+        """Force this replica to be the only member and elect it, as after losing the others."""
         self.engine.write(forcing.writes(GROUP, self.engine.load(GROUP)))
         last = self.engine.load(GROUP).last_index
         [forced] = self.engine.log(GROUP).entries(last, last, 0)
@@ -93,16 +93,16 @@ class BackedUpShard:
         self.take([Entry(last + 1, forced.term + 1, EntryKind.NOOP)])
 
     def create(self, account: str, at_ms: int = 0) -> None:
-        """An account."""
+        """Create an account."""
         action = command_pb2.CreateAccount(account_id=account)
         self.do(command_pb2.Command(time_ms=START_MS + at_ms, create_account=action))
 
     def deliver(self, account: str, raw: bytes, at_ms: int = 0) -> None:
-        """One mail."""
+        """Deliver one message to an account."""
         self.do(delivery(account, raw, at_ms), raw=raw)
 
     def keep_up(self, now_ms: int) -> None:
-        """What is due: chores, and the collection of bodies."""
+        """Run the maintenance tasks scheduled up to `now_ms`, then garbage-collect bodies."""
         for command in chores.due_commands(self.engine.view(GROUP), now_ms, 1_000):
             command.time_ms = now_ms
             self.do(command)
@@ -112,7 +112,7 @@ class BackedUpShard:
     def backup(
         self, store: BackupStore, name: str, parent: Manifest | None = None, *, began_ms: int = 0
     ) -> Manifest:
-        """As create() makes one."""
+        """Write a backup of the shard in the same way as `backup create`."""
         history = history_of(self.index, self.configuration_version)
         before = taken_over(parent, GROUP, history)
         above = before.index if before is not None else 0
@@ -138,14 +138,14 @@ class BackedUpShard:
         return manifest
 
     def archive(self, archive: Archive, after: int, until: int, proven_ms: int) -> None:
-        """As a stream archives the entries in (after, until]."""
+        """Archive the entries in (after, until] in the same way as a backup stream."""
         some = [entry_to_wire(each) for each in self.entries if after < each.index <= until]
         reach = Reach(until, START_MS + proven_ms, self.configuration_version)
         archive.add({GROUP: some}, {GROUP: reach})
 
 
 class ShardNodes:
-    """What a Stream asks, answered from a shard as BackupService does it."""
+    """A fake of the nodes that a backup stream reads from, answering like BackupService."""
 
     map = cluster_pb2.ClusterMap(cluster_id=CLUSTER)
     groups = (GROUP,)
@@ -154,7 +154,7 @@ class ShardNodes:
         self.shard, self.now_ms = shard, now_ms
 
     async def renew(self) -> None:
-        """Nothing changes."""
+        """Do nothing, because the fake cluster map never changes."""
 
     async def read_log(self, group: int, after_index: int, _bytes_per_s: int) -> LogRead:
         engine, version = self.shard.engine, self.shard.configuration_version
@@ -170,7 +170,7 @@ class ShardNodes:
 
 
 def delivery(account: str, raw: bytes, at_ms: int) -> command_pb2.Command:
-    """A mail for one account; its body is the command's first."""
+    """Return a command that delivers `raw`, as its first body, to one account."""
     packed = bodies.pack(raw)
     body = command_pb2.NewBody(
         size_bytes=len(raw), stored_bytes=len(packed), sha256=hashlib.sha256(raw).digest()

@@ -1,4 +1,4 @@
-"""Does in Python whatever the native core does in this process, and compares the bytes."""
+"""Repeat in Python every operation of the native core in this process, and compare the bytes."""
 
 import os
 from contextlib import contextmanager
@@ -19,7 +19,7 @@ from mailraft.node.native.library import core
 from mailraft.node.services.mime import derive
 from mailraft.node.services.writing import content, native_parts, parts, results
 
-if "MAILRAFT_TEST_CORE" in os.environ:  # one with sanitizers: make fuzz-native
+if "MAILRAFT_TEST_CORE" in os.environ:  # `make fuzz-native` supplies a build with sanitizers
     core.load(Path(os.environ["MAILRAFT_TEST_CORE"]), check_build=False)
     assert not core.why_not
 
@@ -30,7 +30,7 @@ _apply, _run = MailStateMachine.apply, native_parts.run
 
 
 def assert_same(native, python):
-    """Of two Applied."""
+    """Assert that two `Applied` results have identical effects, digests and replies."""
     assert tuple(native.effects) == python.effects, set(native.effects) ^ set(python.effects)
     assert chain_digest(b"", native.effects) == chain_digest(b"", python.effects)
     for one, other in zip(native.replies, python.replies, strict=True):
@@ -66,7 +66,7 @@ def _check_results(made, _core, reply):
 
 
 async def _go_on():
-    """In place of giving way."""
+    """Replace the event loop yield with a no-op."""
 
 
 def _said(part):
@@ -79,7 +79,11 @@ def _said(part):
 
 
 async def _check_parts(made, asked, call):
-    """The core's run gave way, so leaders may have changed since: here every replica leads."""
+    """Compare the native core's delivery parts with those that Python builds.
+
+    The native run yielded to the event loop, so leadership may have changed since. The comparison
+    therefore treats every replica as a leader.
+    """
     cluster, leading = call.node.cluster, SimpleNamespace(leading=True)
 
     def replica_for_account(account_id):
@@ -97,7 +101,11 @@ async def _check_parts(made, asked, call):
 
 @contextmanager
 def compared():
-    """A difference is raised where it is found, and again at the end: a node may have caught it."""
+    """Compare the native core with Python while the block runs.
+
+    A difference is raised immediately and again on exit, because a node may have caught the first
+    exception.
+    """
     differences = []
 
     def checked(function, check):

@@ -1,4 +1,4 @@
-"""The `mailraft` command as a process of its own, against a local cluster."""
+"""Helpers that run the `mailraft` command as a subprocess against a local cluster."""
 
 from __future__ import annotations
 
@@ -16,20 +16,21 @@ COMMAND = (sys.executable, "-P", "-m", "mailraft.cluster.cli")
 
 
 def where(cluster: LocalCluster) -> tuple[str, ...]:
-    """Options that name a cluster."""
+    """Return the command-line options that connect to `cluster`."""
     return ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
 
 
 async def run(*arguments: str, expect: int = 0, folder: Path | None = None, typed: str = "") -> str:
-    """What it prints, run in a folder; of a failure that is expected, its error too. Fails on
-    another exit status than `expect`.
+    """Run the command and return its stdout, plus its stderr if a failure is expected.
+
+    Fail if the exit status is not `expect`.
     """
     done = await _done(*arguments, expect=expect, folder=folder, typed=typed)
     return (done.stdout + done.stderr if expect else done.stdout).decode()
 
 
 async def told(*arguments: str, expect: int = 0) -> Any:
-    """The same as JSON."""
+    """Run the command with `-o json` and return the parsed output."""
     return json.loads((await _done(*arguments, "-o", "json", expect=expect)).stdout)
 
 
@@ -50,7 +51,7 @@ async def _done(
 
 
 class Background:
-    """One that goes on until it is killed; what it prints is in `log`."""
+    """A `mailraft` command that runs until it is killed and writes its output to `log`."""
 
     def __init__(self, log: Path, *arguments: str) -> None:
         with log.open("wb") as file:
@@ -64,6 +65,6 @@ class Background:
         return self._process.poll() is None
 
     def kill(self) -> None:
-        """As a crash would end it."""
+        """Kill the process with SIGKILL, to simulate a crash."""
         self._process.kill()
         self._process.wait()

@@ -1,4 +1,4 @@
-"""A View that is a dict, for state machines without an engine."""
+"""An in-memory View, for testing state machines without a storage engine."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mailraft.node.common.interfaces import Delete, DeleteBody, DeleteRange, Eff
 
 
 class DictView:
-    """Implements View. apply() carries out effects as the engine does."""
+    """A View backed by a dict. `apply()` applies effects in the same way as the engine."""
 
     def __init__(self, rows: dict[bytes, bytes] | None = None) -> None:
         self.rows = dict(rows or {})
@@ -45,5 +45,5 @@ class DictView:
                     for key in [key for key in self.rows if start <= key < end]:
                         del self.rows[key]
                 case DeleteBody():
-                    pass  # bodies lie elsewhere
+                    pass  # this view does not store bodies
         self._sorted = None

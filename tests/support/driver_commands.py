@@ -1,4 +1,4 @@
-"""Calls of a Driver as commands of the state machine."""
+"""Convert Driver calls to state machine commands."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from mailraft.node.common.interfaces import Proposal
 from mailraft.v1 import message_pb2
 from mailraft.wire import bodies
 
-Validity = Callable[[str, int], int]  # account, mailbox -> UIDVALIDITY now; 1 if it is not there
+# Maps an account and a mailbox to the current UIDVALIDITY, or to 1 if the mailbox is missing.
+Validity = Callable[[str, int], int]
 
 
 def proposal(call: d.Call, now_ms: int, validity: Validity) -> Proposal:
-    """What a service would propose for a call."""
+    """Return the proposal that a gRPC service would build for `call`."""
     command = command_pb2.Command(
         time_ms=now_ms, request_id=call.request, fingerprint=_fingerprint(call)
     )
@@ -43,7 +44,9 @@ def proposal(call: d.Call, now_ms: int, validity: Validity) -> Proposal:
         case d.BeginUpload() | d.UploadPart() | d.DropUpload():
             _fill_upload(command, call, packed)
         case d.Upload():
-            raise AssertionError("an upload is several commands")
+            raise AssertionError(
+                "an Upload call consists of several commands and has no single proposal"
+            )
         case _:
             _fill_change(command, call, _selection(call.account, call.which, validity))
     return Proposal(command, tuple(packed))

@@ -1,4 +1,4 @@
-"""Replies and records of the state machine as a Driver shows them."""
+"""Convert state machine replies and records to the result types of a Driver."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mailraft.v1 import error_pb2
 
 
 def outcome(reply: command_pb2.Reply) -> d.Outcome:
-    """What a call answered."""
+    """Convert a state machine reply to the outcome of a Driver call."""
     state = state_seen(reply.state)
     match reply.WhichOneof("outcome"):
         case "refusal":
@@ -52,19 +52,19 @@ def outcome(reply: command_pb2.Reply) -> d.Outcome:
 
 
 def refusal(said: command_pb2.Refusal) -> d.Refusal:
-    """The reason by its name."""
-    # The names of an enum travel with its descriptor; values are numbers in the stubs.
+    """Convert a stored refusal to a Driver refusal that holds the name of the reason."""
+    # The stubs expose enum values as numbers, so the name is taken from the descriptor.
     value = error_pb2.ErrorReason.DESCRIPTOR.values_by_number[said.reason]
     return d.Refusal(value.name.removeprefix("ERROR_REASON_"))
 
 
 def state_seen(state: command_pb2.AccountState) -> d.State:
-    """A state, ordered."""
+    """Convert an account state to a Driver state, which can be compared and ordered."""
     return d.State((state.restore_epoch, state.creation_index), state.modseq)
 
 
 def mailbox_seen(record: record_pb2.MailboxRecord, keywords: Iterable[str]) -> d.MailboxSeen:
-    """A mailbox with its counters."""
+    """Convert a mailbox record, including its counters, to the Driver's form."""
     return d.MailboxSeen(
         id=str(record.mailbox),
         parent=str(record.parent or ""),
@@ -83,7 +83,7 @@ def mailbox_seen(record: record_pb2.MailboxRecord, keywords: Iterable[str]) -> d
 
 
 def message_seen(record: record_pb2.MessageRecord, mailbox: int = 0, uid: int = 0) -> d.MessageSeen:
-    """A message, by id or as a mailbox lists it."""
+    """Convert a message record to the Driver's form, optionally as listed in `mailbox`."""
     return d.MessageSeen(
         id=str(record.message),
         blob=_blob(record.body),
@@ -99,7 +99,7 @@ def message_seen(record: record_pb2.MessageRecord, mailbox: int = 0, uid: int = 
 
 
 def change_seen(change: record_pb2.ObjectChange) -> tuple[str, str, str]:
-    """(object, what happened, id)."""
+    """Convert an object change to a tuple of object kind, change kind and ID."""
     kind = record_pb2.ObjectKind.Name(change.object).removeprefix("OBJECT_KIND_").lower()
     what = record_pb2.ChangeKind.Name(change.change).removeprefix("CHANGE_KIND_").lower()
     return kind, what, str(change.number)

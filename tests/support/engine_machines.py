@@ -1,4 +1,4 @@
-"""Stores on a real and on a simulated disk, and short names for what is written to them."""
+"""Stores on a real or a simulated disk, and shorthand constructors for their writes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KINDS = ("rocksdb", "simulated")
 
 
 class Machine(Protocol):
-    """A store that can be restarted."""
+    """A test host with a store that can be restarted."""
 
     @property
     def store(self) -> Store: ...
@@ -37,11 +37,11 @@ class Machine(Protocol):
     def restart(self) -> Store: ...
 
     def overwrite(self, family: str, key: bytes, value: bytes | None) -> None:
-        """Change or remove a stored row behind the engine's back."""
+        """Overwrite a stored row, or delete it if `value` is None, bypassing the engine."""
 
 
 class RocksMachine:
-    """A folder on a real disk."""
+    """A test host whose store is a RocksDB directory on a real disk."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -60,7 +60,7 @@ class RocksMachine:
 
 
 class SimMachine:
-    """A disk of the simulator."""
+    """A test host whose store is on a simulated disk."""
 
     def __init__(self) -> None:
         self.store: SimDisk = SimDisk()
@@ -84,34 +84,34 @@ def _overwrite(store: Store, family: str, key: bytes, value: bytes | None) -> No
 
 
 def machine_on(kind: str, path: Path) -> Machine:
-    """One of KINDS, with GROUP on it."""
+    """Create a test host of one of KINDS whose store contains GROUP."""
     machine: Machine = RocksMachine(path) if kind == "rocksdb" else SimMachine()
     machine.store.create_group(GROUP, REPLICA, BIRTH)
     return machine
 
 
 def lives(machine: Machine) -> Iterator[Store]:
-    """The store as it is, and then as it is after a restart."""
+    """Yield the current store, then restart the host and yield the reopened store."""
     yield machine.store
     yield machine.restart()
 
 
 def command(index: int, *bodies: bytes, term: int = 1, payload: bytes | None = None) -> Entry:
-    """A COMMAND entry."""
+    """Return a log entry of kind COMMAND."""
     said = b"command %d" % index if payload is None else payload
     return Entry(index, term, EntryKind.COMMAND, said, bodies)
 
 
 def append(*entries: Entry, group: int = GROUP) -> AppendEntries:
-    """One AppendEntries."""
+    """Return an AppendEntries write for the entries."""
     return AppendEntries(group, entries)
 
 
 def apply(index: int, *effects: Effect, group: int = GROUP, term: int = 1) -> ApplyWrite:
-    """One ApplyWrite."""
+    """Return an ApplyWrite for the effects of the entry at `index`."""
     return ApplyWrite(group, index, term, effects)
 
 
 def all_entries(store: Store, group: int = GROUP) -> Sequence[Entry]:
-    """Whatever the log of a group holds."""
+    """Return all entries in a group's log."""
     return store.log(group).entries(0, keys.INDEX_END - 1, NO_LIMIT)

@@ -1,4 +1,4 @@
-"""A View that is a RocksDB, with the entries that made it in its log: what a node applies to."""
+"""A View backed by RocksDB that also keeps the applied entries in its log, as a node does."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from mailraft.node.common.interfaces import (
 
 
 class EngineView:
-    """As DictView. take() comes before apply(), as a log entry comes before its effects."""
+    """The RocksDB counterpart of DictView. Append each entry before applying its effects."""
 
     def __init__(self) -> None:
         self._entry: Entry | None = None
@@ -31,7 +31,7 @@ class EngineView:
         self.machine = machine
 
     def take(self, entry: Entry) -> None:
-        """Puts an entry into the log."""
+        """Append an entry to the log."""
         self.machine.store.write([append(entry)])
         self._entry = entry
 
@@ -55,7 +55,7 @@ class EngineView:
         return self.machine.store.body(GROUP, index, ordinal)
 
     def compact(self) -> None:
-        """Drops from the log all that is applied."""
+        """Remove all applied entries from the log."""
         store = self.machine.store
         index, term, _ = store.applied(GROUP)
         configuration = store.load(GROUP).base.configuration
@@ -65,7 +65,7 @@ class EngineView:
         self.machine.restart()
 
     def move(self) -> None:
-        """To another node, which has nothing: as a shard moves, by a snapshot."""
+        """Move the data to a new, empty store through a snapshot, as a shard move does."""
         before, folder = self.machine.store, self._folder
         before.flush()
         source = before.snapshot(GROUP)
@@ -82,7 +82,7 @@ class EngineView:
         applied = source.applied
         base = LogBase(applied.index, applied.term, before.load(GROUP).base.configuration)
         store.write([InstallSnapshot(GROUP, generation, base, applied.digest)])
-        del source  # it holds a view of the store
+        del source  # the snapshot source holds a view of the old store
         before.close()
         folder.cleanup()
 

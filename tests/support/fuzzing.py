@@ -1,4 +1,4 @@
-"""Bytes that nearly are what they should be: seeds, changed at random by a seeded generator."""
+"""Mutation fuzzing: nearly valid inputs, derived from seed inputs by a seeded generator."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from google.protobuf.message import Message
 
 from mailraft.cluster.migrate.corpus import Corpus, default_path
 
-INPUTS_DEFAULT = 3_000  # of a target, in `make test`; `make fuzz` asks for more
+INPUTS_DEFAULT = 3_000  # inputs per target in `make test`; `make fuzz` uses more
 INPUT_MAX_BYTES = 256 * 1024
-# The processor's time that one input may take. What is linear stays far below; the rest hangs.
+# The CPU time allowed for one input. Linear-time code stays far below this limit, so exceeding it
+# indicates a hang.
 INPUT_MAX_S = 2.0
 
 _TOKENS = (
@@ -31,17 +32,17 @@ _TOKENS = (
 
 
 def inputs() -> int:
-    """How many inputs each target gets."""
+    """Return the number of inputs to generate for each fuzz target."""
     return int(os.environ.get("MAILRAFT_FUZZ_INPUTS", str(INPUTS_DEFAULT)))
 
 
 def seed() -> int:
-    """Where the generator begins; printed with a failure, to be given again."""
+    """Return the random seed, which failures print so that they can be reproduced."""
     return int(os.environ.get("MAILRAFT_FUZZ_SEED", "1"))
 
 
 def changed(rng: random.Random, seeds: Sequence[bytes]) -> bytes:
-    """One of the seeds, changed in a few places, or two of them joined."""
+    """Return a seed input with a few random mutations, possibly spliced with another seed."""
     data = bytearray(rng.choice(seeds))
     for _ in range(rng.choice((1, 1, 1, 2, 4, 8))):
         at = rng.randrange(len(data) + 1)
@@ -101,7 +102,7 @@ _TEXTS = (
 
 
 def altered(rng: random.Random, message: Message) -> None:
-    """Changes one field somewhere in a message, to something that its type allows."""
+    """Set one random, possibly nested field of `message` to a value that its type allows."""
     if not message.DESCRIPTOR.fields:
         return
     field = rng.choice(message.DESCRIPTOR.fields)
@@ -134,16 +135,16 @@ def _scalar(rng: random.Random, field: FieldDescriptor) -> Any:
 
 
 def _set(put: Callable[[Any], None], value: Any) -> None:
-    with suppress(ValueError, TypeError, OverflowError):  # out of the range of its type
+    with suppress(ValueError, TypeError, OverflowError):  # the value may not fit the field's type
         put(value)
 
 
 def run_messages(
     what: str, seeds: Sequence[Message], feed: Callable[[Any], object], *, share: int = 1
 ) -> int:
-    """As run(), with messages that are changed field by field, so that all of them can be read.
+    """Fuzz a target like `run()`, but mutate protobuf fields so that every input parses.
 
-    share: for what costs more: one in so many of the inputs that are asked for.
+    An expensive target can set `share` to run only one in `share` of the configured inputs.
     """
     rng = random.Random(f"{what}:{seed()}")
     wanted = inputs() // share
@@ -170,10 +171,10 @@ def _feed(what: str, count: int, data: Any, feed: Callable[[Any], object]) -> No
 
 
 def run(what: str, seeds: Sequence[bytes], feed: Callable[[bytes], object]) -> int:
-    """Feeds every seed and then as many changed ones as are asked for; how many there were.
+    """Pass every seed and the configured number of mutated inputs to `feed`; return the count.
 
-    Raises AssertionError, with what is needed to see it again, for an input that raises, or takes
-    longer than INPUT_MAX_S.
+    Raise AssertionError, with the details needed to reproduce it, if an input raises an exception
+    or takes longer than INPUT_MAX_S.
     """
     rng = random.Random(f"{what}:{seed()}")
     count = 0
@@ -190,7 +191,7 @@ def _all(rng: random.Random, seeds: Sequence[bytes]) -> Iterator[bytes]:
 
 
 def malformed_mail() -> list[bytes]:
-    """The malformed messages of the corpus where it is at hand, and those of the repository."""
+    """Return the repository's sample messages plus the corpus's malformed ones, if available."""
     found = [message.raw[:INPUT_MAX_BYTES] for message in Corpus(default_path())]
     named = os.environ.get("MAILRAFT_CORPUS", "")
     beside = Path(named) if named else default_path().parents[2] / "shared" / "corpus"

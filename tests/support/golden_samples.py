@@ -1,4 +1,4 @@
-"""One sample of every stored record and log command: what a release may find on its disk."""
+"""Samples of every record and log command that a release may find on disk."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from google.protobuf.message_factory import GetMessageClass
 from mailraft.internal.v1 import command_pb2, meta_pb2, raft_pb2, record_pb2
 
 FOLDER = Path(__file__).parents[1] / "golden"
-_STORED = (record_pb2, command_pb2, meta_pb2)  # every message of these files lies on disk
-_ALSO_STORED = (raft_pb2.Configuration,)  # within a GroupRecord, and as a log entry
+_STORED = (record_pb2, command_pb2, meta_pb2)  # every message in these files is stored on disk
+_ALSO_STORED = (raft_pb2.Configuration,)  # stored in a GroupRecord and as a log entry
 _DEPTH_MAX = 4
 
 
 def stored_types() -> list[type[Message]]:
-    """Every message type that a release may find on its disk."""
+    """Return every protobuf message type that is stored on disk."""
     found: list[type[Message]] = list(_ALSO_STORED)
     for module in _STORED:
         for name in sorted(module.DESCRIPTOR.message_types_by_name):
@@ -27,12 +27,12 @@ def stored_types() -> list[type[Message]]:
 
 
 def sample(kind: type[Message]) -> Message:
-    """A message with every field set to a value of its own. A oneof has its last member."""
+    """Return a message with a distinct value in every field. A oneof uses its last member."""
     return _filled(kind, 1)
 
 
 def covers(message: Message) -> set[str]:
-    """The fields of the message itself that a sample sets; those of a oneof count as set."""
+    """Return the top-level fields that a sample sets. All members of a oneof count as set."""
     chosen = {field.name for field, _ in message.ListFields()}
     either = {
         field.name
@@ -44,18 +44,18 @@ def covers(message: Message) -> set[str]:
 
 
 def files_of(version: str, kind: type[Message]) -> tuple[Path, Path]:
-    """The serialized bytes as hex, and the values as text."""
+    """Return the paths of a sample's hex file (the bytes) and text file (the values)."""
     stem = FOLDER / version / kind.DESCRIPTOR.name
     return stem.with_suffix(".hex"), stem.with_suffix(".txt")
 
 
 def text_of(message: Message) -> str:
-    """The values, with the names of their fields."""
+    """Format a message in the protobuf text format."""
     return text_format.MessageToString(message, as_utf8=True, print_unknown_fields=True)
 
 
 def hex_of(message: Message) -> str:
-    """The serialized bytes, 32 a line."""
+    """Format the serialized message as hex, 32 bytes per line."""
     wire = message.SerializeToString(deterministic=True)
     return "".join(wire[at : at + 32].hex() + "\n" for at in range(0, len(wire), 32))
 

@@ -1,9 +1,9 @@
-"""A Driver over gRPC: a client, and whoever serves it.
+"""A Driver that uses the client library to call a server over gRPC.
 
-Calls that travel together follow one another here, and UIDs are meant under the UIDVALIDITY of the
-moment before the first. The accounts of a driver are its own, and so are its times: what a test
-calls START_MS is whenever its driver was made, so that many can follow one another on one server
-whose clock never goes back.
+Calls of one batch are sent sequentially, and their UIDs refer to the UIDVALIDITY from before the
+first call. Each driver has its own accounts and its own time base: START_MS in a test corresponds
+to the time at which the driver was created. Many drivers can therefore run in turn against one
+server whose clock never moves backwards.
 """
 
 from __future__ import annotations
@@ -42,49 +42,50 @@ _ORDERS = {
 }
 CHANGES_PAGE = 3
 _TYPES = (ObjectType.ACCOUNT, ObjectType.MAILBOX, ObjectType.MESSAGE)
-_OWN_IDS = 1 << 60  # request ids of calls that bring none
+_OWN_IDS = 1 << 60  # the first number used to generate request IDs for calls that have none
 _numbers = itertools.count(_OWN_IDS)
 _drivers = itertools.count(1)
 
 
 class Server(Protocol):
-    """What a driver needs of who serves."""
+    """The server-side interface that a GrpcDriver needs."""
 
     @property
     def client(self) -> AsyncClient: ...
 
     def wait(self, call: Coroutine[Any, Any, T]) -> T:
-        """Carries out a call and whatever else the server does meanwhile."""
+        """Run the event loop, including the server's tasks, until `call` completes."""
 
     def now_ms(self) -> int:
-        """Its wall clock."""
+        """Return the server's wall-clock time in milliseconds."""
 
     def at(self, time_ms: int) -> None:
-        """Sets it, if that can be done; else that is an AssertionError."""
+        """Set the server's clock, or raise AssertionError if that is not possible."""
 
     def work(self) -> int:
-        """As Driver.work."""
+        """Run the scheduled maintenance tasks and return the number of steps."""
 
     def audit(self) -> None:
-        """As Driver.audit, as far as it can be seen from outside of a process."""
+        """Check the store's invariants, as far as they are visible from the test process."""
 
 
 class GrpcDriver:
-    """Implements mailbox_driver.Driver."""
+    """A `mailbox_driver.Driver` that sends each call over gRPC."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
         self._client = server.client
         self._prefix = f"{next(_drivers)}-"
         self._ahead_ms = server.now_ms() - d.START_MS
-        self._meant: dict[tuple[d.Call, str], int] = {}  # UIDVALIDITY of calls that may be retried
-        # Every other read asks for more than the session promises.
+        # The UIDVALIDITY that was sent with each call that may be retried.
+        self._meant: dict[tuple[d.Call, str], int] = {}
+        # Reads alternate between session and linearizable consistency.
         self._levels: Iterator[Consistency] = itertools.cycle(
             (Consistency.SESSION, Consistency.LINEARIZABLE)
         )
 
     def name(self, account: str) -> str:
-        """What the server knows an account as."""
+        """Return the account ID under which the server knows this driver's account."""
         return self._prefix + account if account else account
 
     def at(self, time_ms: int) -> None:
@@ -108,12 +109,12 @@ class GrpcDriver:
         ]
 
     async def _validity_of(self, call: d.Call) -> int:
-        """1 where there is no mailbox: some number has to be told."""
+        """Return the UIDVALIDITY to send with a call, or 1 if there is no such mailbox."""
         which = getattr(call, "which", None)
         if not isinstance(which, d.Which) or not which.mailbox:
             return 1
         known = self._meant.get((call, which.mailbox))
-        if known is not None:  # a retry is the same call to the letter
+        if known is not None:  # a retry must be identical to the original request
             return known
         try:
             found = await self._client.get_mailbox(
@@ -249,13 +250,13 @@ class GrpcDriver:
         return self._asked(read)
 
     def changes(self, account: str) -> Sequence[d.Change]:
-        """A Change a page, each object in it once."""
+        """Return one Change per page of the change feed; a page lists each object once."""
         found = self.account(account)
         assert isinstance(found, d.AccountSeen)
         return self.changes_since(account, d.State(found.state.incarnation, 0))
 
     def changes_since(self, account: str, since: d.State) -> list[d.Change]:
-        """Page by page until there is no more."""
+        """Read all pages of the change feed after the state `since`."""
 
         async def read() -> list[d.Change]:
             token = state_token(since)
@@ -276,15 +277,15 @@ class GrpcDriver:
         return self._server.wait(read())
 
     def body_count(self) -> int:
-        raise AssertionError("how many bodies a node stores cannot be seen from outside")
+        raise AssertionError("the number of stored bodies is not visible through the API")
 
-    # ---- inside
+    # ---- helpers ---------------------------------------------------------------------------------
 
     def _request_id(self, asked: bytes) -> bytes:
-        """In the server's time; one of its own for a call that brings none."""
+        """Shift a request ID to the server's time base, or generate one if it is empty."""
         if not asked:
             return d.request_id(next(_numbers), self._server.now_ms())
-        if len(asked) != 16 or asked[6] >> 4 != 7:  # a wrong one stays wrong
+        if len(asked) != 16 or asked[6] >> 4 != 7:  # an invalid request ID is sent unchanged
             return asked
         time_ms = int.from_bytes(asked[:6]) + self._ahead_ms
         return time_ms.to_bytes(6) + asked[6:]
@@ -300,15 +301,15 @@ class GrpcDriver:
 
 
 class Loop:
-    """Runs what a server and its client do, and only while somebody waits for a call."""
+    """An event loop for a server and its client that runs only during `wait()`."""
 
     def __init__(self) -> None:
         self._runner = asyncio.Runner()
 
     def wait(self, call: Coroutine[Any, Any, T]) -> T:
-        """Run a call to its end."""
+        """Run a coroutine to completion and return its result."""
         return self._runner.run(call)
 
     def close(self) -> None:
-        """Cancel whatever is left."""
+        """Cancel the remaining tasks and close the event loop."""
         self._runner.close()

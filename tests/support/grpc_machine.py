@@ -1,4 +1,4 @@
-"""The model of tests/contract/test_model.py for a store that is asked over gRPC."""
+"""The model test of tests/contract/test_model.py, adapted to a store accessed over gRPC."""
 
 from __future__ import annotations
 
@@ -29,22 +29,24 @@ from mailbox_driver import (
 
 
 class GrpcMachine(MailMachine):
-    """As MailMachine, with calls in the form that the API takes, and a change feed that is followed
-    as a client does: from any state that it had before.
+    """A MailMachine that sends only calls that the API accepts and checks the change feed.
+
+    Like a client, it reads the change feed from states that it observed earlier.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        # Of each account, by its life: states that it was seen at, and what was there.
+        # For each account incarnation: the observed states and the objects that existed in each.
         self.known: dict[tuple[str, tuple[int, int]], list[tuple[State, set[str]]]] = {}
 
     def make(self) -> Driver:
-        """Says who serves."""
+        """Create the driver. Subclasses choose the server."""
         raise NotImplementedError
 
     def call(self, call: Call) -> None:
-        """Nothing empty, and nothing twice: the API refuses that whatever the store holds. An
-        upload is one stream, whose parts are the service's own affair.
+        """Run a call after removing empty and duplicate values, which the API always rejects.
+
+        An upload is a single stream here, because the service decides how to split it into parts.
         """
         match call:
             case BeginUpload():
@@ -55,8 +57,9 @@ class GrpcMachine(MailMachine):
                 super().call(well_formed(call))
 
     def check_feed(self, name: str, account: Account) -> None:
-        """Invariant 5: state(A) + ListChanges(A to B) = state(B), from the first state on, from
-        some in between, and from the last.
+        """Check invariant 5: state(A) + ListChanges(A to B) = state(B).
+
+        A is, in turn, the first, an intermediate and the last observed state.
         """
         assert isinstance(self.mail, GrpcDriver)
         seen = self.mail.account(name)
@@ -75,7 +78,7 @@ class GrpcMachine(MailMachine):
             known.append((seen.state, there))
 
     def told(self, name: str, since: State, before: set[str]) -> set[str]:
-        """What a client has that had `before`, and is told the changes."""
+        """Return the objects that a client has after applying the change feed to `before`."""
         assert isinstance(self.mail, GrpcDriver)
         have = set(before)
         for page in self.mail.changes_since(name, since):
@@ -85,12 +88,14 @@ class GrpcMachine(MailMachine):
                 elif what == "destroyed":
                     have.discard(f"{kind} {number}")
                 else:
-                    assert f"{kind} {number}" in have, "updated, and never created"
+                    assert f"{kind} {number}" in have, (
+                        "the change feed updates an object that was never created"
+                    )
         return have
 
 
 def well_formed(call: Call) -> Call:
-    """The same call without what services refuse by form alone."""
+    """Return the call without the values that the services reject during validation."""
     match call:
         case Deliver():
             each = {to.account: to for to in call.to}
@@ -133,5 +138,5 @@ def _once(asked: Iterable[str]) -> tuple[str, ...]:
 
 
 def _words(asked: Iterable[str]) -> tuple[str, ...]:
-    """Services compare keywords as they are kept, also between a call and its retry."""
+    """Normalize keywords as the services do, including when they compare a call with its retry."""
     return tuple(sorted({word.lower() for word in asked if " " not in word}))

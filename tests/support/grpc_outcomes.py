@@ -1,4 +1,4 @@
-"""Replies of the public API as a Driver shows them."""
+"""Convert responses of the public API to the result types of a Driver."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _KINDS = {
 
 
 def outcome(reply: Any) -> d.Done:
-    """What a call about one account answered."""
+    """Convert the response to a single-account call to a Driver result."""
     state = state_seen(reply.state)
     match reply:
         case delivery_pb2.AppendMessagesResponse():
@@ -68,34 +68,37 @@ def outcome(reply: Any) -> d.Done:
 
 
 def delivered(receipts: Iterable[RecipientReceipt]) -> d.Outcome:
-    """What became of a mail for each; of an id that is too old for all, the one refusal."""
+    """Convert per-recipient receipts to a Driver outcome.
+
+    If the request ID is too old for every recipient, return that single refusal.
+    """
     each = tuple(map(_recipient, receipts))
     too_old = d.Refusal("REQUEST_ID_TOO_OLD")
     return too_old if set(each) == {too_old} else d.Delivered(each)
 
 
 def refusal(error: errors.MailraftError) -> d.Refusal:
-    """The reason by its name. What is no answer of the store is raised on."""
+    """Convert an error to a Driver refusal; re-raise it unless the store rejected the call."""
     if not error.reason or isinstance(error, errors.CommitUnknownError):
         raise error
     return d.Refusal(error.name)
 
 
 def state_seen(token: str) -> d.State:
-    """A state, ordered."""
+    """Decode a state token to a Driver state, which can be compared and ordered."""
     state = tokens.decode_state(token)
     return d.State(state.incarnation, state.modseq)
 
 
 def account_seen(account: account_pb2.Account) -> d.AccountSeen:
-    """An account; its etag tells in which life it is."""
+    """Convert an account to the Driver's form, taking the incarnation from its etag."""
     life = tokens.decode_state(account.etag.removeprefix("E")).incarnation
     state = d.State(life, account.highest_modseq)
     return d.AccountSeen(state, account.usage.bytes, account.usage.messages)
 
 
 def mailbox_seen(mailbox: mailbox_pb2.Mailbox) -> d.MailboxSeen:
-    """A mailbox with its counters."""
+    """Convert a mailbox, including its counters, to the Driver's form."""
     return d.MailboxSeen(
         id=mailbox_number(mailbox.id),
         parent=mailbox_number(mailbox.parent_id),
@@ -114,7 +117,7 @@ def mailbox_seen(mailbox: mailbox_pb2.Mailbox) -> d.MailboxSeen:
 
 
 def message_seen(message: message_pb2.Message, mailbox: str = "") -> d.MessageSeen:
-    """A message, by id or as a mailbox lists it."""
+    """Convert a message to the Driver's form, optionally as listed in `mailbox`."""
     places = [_place(each) for each in message.memberships]
     there = [each for each in message.memberships if mailbox_number(each.mailbox_id) == mailbox]
     return d.MessageSeen(
@@ -132,7 +135,7 @@ def message_seen(message: message_pb2.Message, mailbox: str = "") -> d.MessageSe
 
 
 def change_seen(page: change_pb2.ListChangesResponse) -> d.Change:
-    """A page of the change feed: each object once, as it is at the end of the page."""
+    """Convert a change feed page, which lists each object once with its net change."""
     found = []
     for each in page.changes:
         kind = _KINDS[each.type]
@@ -146,17 +149,17 @@ def change_seen(page: change_pb2.ListChangesResponse) -> d.Change:
 
 
 def mailbox_number(found: str) -> str:
-    """The number in an id; none in none."""
+    """Return the number in a mailbox ID, or an empty string for an empty ID."""
     return str(tokens.parse_mailbox_id(found)) if found else ""
 
 
 def message_number(found: str) -> str:
-    """The number in an id."""
+    """Return the number in a message ID."""
     return str(tokens.parse_message_id(found))
 
 
 def blob_place(found: str) -> str:
-    """Where the body lies that an id names."""
+    """Return the body position in a blob ID, as "index-ordinal"."""
     index, ordinal = tokens.parse_blob_id(found)
     return f"{index}-{ordinal}"
 

@@ -1,4 +1,4 @@
-"""Calls of a Driver as requests of the public API."""
+"""Convert Driver calls to requests of the public API."""
 
 from __future__ import annotations
 
@@ -38,8 +38,9 @@ OneAccount = (
 
 
 def request_of(call: OneAccount, uid_validity: int) -> Message:
-    """All but the request_id and the options. uid_validity: under which UIDs are meant, unless the
-    call says it.
+    """Build the request for a call, without its request_id and options.
+
+    `uid_validity` qualifies the call's UIDs unless the call specifies its own UIDVALIDITY.
     """
     match call:
         case d.CreateAccount() | d.SetQuota():
@@ -66,7 +67,7 @@ def request_of(call: OneAccount, uid_validity: int) -> Message:
 
 
 def delivery_of(call: d.Deliver, request_id: bytes) -> delivery_pb2.Delivery:
-    """With the content as it is: the service compresses it."""
+    """Build a Delivery with uncompressed content, so that the service compresses it."""
     found = calls.delivery(
         call.raw, [], (), None, {"request_id": request_id}, Packing(compress=False)
     )
@@ -85,27 +86,27 @@ def delivery_of(call: d.Deliver, request_id: bytes) -> delivery_pb2.Delivery:
 
 
 def state_token(state: d.State) -> str:
-    """A state as the API has it."""
+    """Encode a Driver state as an API state token."""
     return tokens.encode_state(tokens.State(*state.incarnation, state.modseq))
 
 
 def mailbox_id(number: str) -> str:
-    """The API's id; none of none."""
+    """Return the API ID for a mailbox number, or an empty string for an empty number."""
     return tokens.mailbox_id(int(number)) if number else ""
 
 
 def message_ids(numbers: Iterable[str]) -> list[str]:
-    """The API's ids."""
+    """Return the API IDs for the message numbers."""
     return [tokens.message_id(int(number)) for number in numbers]
 
 
 def blob_id(place: str) -> str:
-    """The API's id."""
+    """Return the API blob ID for a body position of the form "index-ordinal"."""
     index, ordinal = map(int, place.split("-"))
     return tokens.blob_id(index, ordinal)
 
 
-# ---- one kind each -------------------------------------------------------------------------------
+# ---- builders for individual request types -------------------------------------------------------
 
 
 def _of_mailbox(call: d.CreateMailbox | d.UpdateMailbox | d.DeleteMailbox) -> Message:

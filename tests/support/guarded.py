@@ -1,4 +1,4 @@
-"""Processes of a cluster under unpickling_guard: started by LocalCluster, or one by one."""
+"""Run cluster processes under unpickling_guard, through LocalCluster or individually."""
 
 from __future__ import annotations
 
@@ -30,14 +30,15 @@ _SERVES = re.compile(r'"address": "(?P<address>[^"]+)", "event": "serving"')
 
 
 def command(records: Path, module: str, *arguments: str) -> tuple[str, ...]:
-    """What starts a module with the guard in place."""
+    """Return the command line that runs a module with the guard installed."""
     return (sys.executable, "-P", str(GUARD), str(records), module, *arguments)
 
 
 @dataclass(frozen=True, slots=True)
 class Traps:
-    """Where it shows if something was unpickled: in the guard's records, or as the file that every
-    hostile pickle makes.
+    """The two places that reveal an unpickling.
+
+    They are the guard's records directory and the marker file that every hostile pickle creates.
     """
 
     records: Path
@@ -45,24 +46,24 @@ class Traps:
 
     @classmethod
     def below(cls, folder: Path) -> Traps:
-        """New ones, in a folder that is there."""
+        """Create empty traps in an existing directory."""
         traps = cls(folder / "records", folder / "marker")
         traps.records.mkdir()
         return traps
 
     def sprung(self) -> str:
-        """What was unpickled, where; empty: nothing was."""
+        """Return a report of every detected unpickling, or an empty string if there was none."""
         stacks = [path.read_text("utf-8") for path in self.records.glob(f"{UNPICKLED}*")]
-        made = [f"{self.marker} was made"] if self.marker.exists() else []
+        made = [f"{self.marker} was created"] if self.marker.exists() else []
         return "\n".join([*made, *stacks])
 
     def armed(self, pid: int) -> bool:
-        """Whether the guard stood in this process."""
+        """Return whether the guard was installed in the process `pid`."""
         return (self.records / f"{ARMED}{pid}").exists()
 
 
 class GuardedChild(Child):
-    """As LocalCluster starts it, under the guard, whose records are in the cluster's folder."""
+    """A LocalCluster child that runs under the guard and records in the cluster's directory."""
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
         super().__init__(name, arguments, log_path)
@@ -74,7 +75,7 @@ class GuardedChild(Child):
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """How a guarded process came out."""
+    """The exit status and log of a guarded process, and whether it ever served."""
 
     pid: int
     status: int
@@ -83,9 +84,10 @@ class Ended:
 
 
 class Starter:
-    """Starts guarded nodes and routers, one after the other, without their imports each time.
+    """A fork server that starts guarded nodes and routers in turn, importing modules only once.
 
-    They listen at any port, whatever their settings say, and end when we do.
+    The processes listen on a free port regardless of their settings, and exit with the test
+    process.
     """
 
     def __init__(self, traps: Traps) -> None:
@@ -121,17 +123,17 @@ class Starter:
             self._process.stdout.close()
 
     def start(self, kind: str, config: Path, log_path: Path) -> Alone:
-        """Start `mailraft node` or `mailraft router`. The one before must have been stopped."""
+        """Start `mailraft node` or `mailraft router`. The previous process must be stopped."""
         assert self._process.stdin is not None
         arguments = (kind, "--config", str(config), "--with-parent")
         order = json.dumps([arguments, str(log_path)])
         self._process.stdin.write(order.encode() + b"\n")
         pid = self.read(START_DEADLINE_S)
-        assert pid is not None, "the starter does not start"
+        assert pid is not None, "the fork server did not report a process ID in time"
         return Alone(self, pid, log_path)
 
     def read(self, deadline_s: float) -> int | None:
-        """The next number that it prints; None: it prints none in time."""
+        """Return the next number that the fork server prints, or None on timeout."""
         stdout = self._process.stdout
         assert stdout is not None
         ready, _, _ = select.select([stdout], [], [], deadline_s)
@@ -139,7 +141,7 @@ class Starter:
 
 
 class Alone:
-    """One guarded node or router, without a cluster around it."""
+    """A single guarded node or router that runs without the rest of a cluster."""
 
     def __init__(self, starter: Starter, pid: int, log_path: Path) -> None:
         self._starter, self._pid, self._log_path = starter, pid, log_path
@@ -147,13 +149,13 @@ class Alone:
 
     @property
     def log(self) -> str:
-        """What it has said until now; nothing before its process has begun."""
+        """The log output so far, which is empty before the process has started."""
         if not self._log_path.exists():
             return ""
         return self._log_path.read_text("utf-8", "replace")
 
     def wait_serves(self) -> str:
-        """The address that it serves at; empty if it ended instead."""
+        """Wait until the process serves and return its address, or "" if it exits first."""
         until_s = time.monotonic() + START_DEADLINE_S
         while time.monotonic() < until_s:
             ended = self._has_ended(POLL_S)
@@ -162,10 +164,10 @@ class Alone:
                 return serves["address"]
             if ended:
                 return ""
-        raise AssertionError(f"it neither serves nor ends: {self.log}")
+        raise AssertionError(f"the process neither started serving nor exited: {self.log}")
 
     def stop(self) -> Ended:
-        """Ask it to stop if it runs, and tell how it ended; it is killed if it does not."""
+        """Stop the process with SIGTERM, or SIGKILL after a timeout, and return its result."""
         if not self._has_ended(0):
             os.kill(self._pid, signal.SIGTERM)
         if not self._has_ended(STOP_DEADLINE_S):

@@ -1,4 +1,4 @@
-"""A cluster of real processes whose nodes are killed while it is used, one at a time."""
+"""A cluster of real processes whose nodes are killed, one at a time, while it is in use."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from plain_stubs import Doors
 
 T = TypeVar("T")
 
-DEADLINE_S = 60.0  # of a call, with all its retries
-UP_S = (0.2, 1.0)  # between the end of a fault and the next
+DEADLINE_S = 60.0  # the deadline of a call, including all retries
+UP_S = (0.2, 1.0)  # the range of delays between one recovery and the next kill
 DOWN_S = (0.2, 2.0)
 
 
 class KilledCluster:
-    """Implements grpc_driver.Server. Its clocks are the machine's, its upkeep its own."""
+    """A `grpc_driver.DriverServer` that uses the real clock and runs its own maintenance."""
 
     def __init__(self, folder: Path, *, shards: int, seed: int) -> None:
         self.kills = 0
@@ -47,25 +47,26 @@ class KilledCluster:
         return time.time_ns() // 1_000_000
 
     def at(self, time_ms: int) -> None:
-        """Time passes by itself here."""
+        """Do nothing, because the cluster uses the real clock."""
 
     def work(self) -> int:
         return 0
 
     def audit(self) -> None:
-        """Fails if killing has ended: then nothing is tested any more."""
+        """Fail if the task that kills nodes has ended, since no faults would be injected."""
         if self._killing.done():
             self._killing.result()
-            raise AssertionError("nobody is killed any more")
+            raise AssertionError("the task that kills nodes has ended")
 
     def check_replicas(self, accounts: Iterable[str]) -> None:
-        """Every replica shows the same of each account, at the newest state there is. Nobody is
-        killed meanwhile.
+        """Check that all replicas agree on the newest state of each account.
+
+        No node is killed during the check.
         """
         self.wait(self._check_replicas(list(accounts)))
 
     def close(self) -> None:
-        """Stop everything. Raises what killing ended with."""
+        """Stop the task that kills nodes, the client and the cluster."""
         self.wait(self._stop())
         self._loop.close()
 
@@ -73,7 +74,7 @@ class KilledCluster:
         await self._cluster.launch()
         await self._cluster.wait_ready()
         self._client = self._cluster.client(deadline_s=DEADLINE_S)
-        self._whole = asyncio.Lock()  # held by who needs all nodes, or takes one away
+        self._whole = asyncio.Lock()  # held while a node is down or all nodes are needed
         self._killing = asyncio.create_task(self._kill_now_and_then())
 
     async def _stop(self) -> None:

@@ -1,7 +1,8 @@
-"""What mailraft promises, in small: a few dicts that carry out calls one by one.
+"""A reference model of mailraft's behaviour that executes calls one at a time on dicts.
 
-Nothing is shared with the store but the calls. A call is tried on a copy, so a refusal changes
-nothing. Good for a handful of messages: limits and steps of a thousand are not in it.
+The model shares only the call types with the real store. Each call runs on a copy of the account,
+so a rejected call changes nothing. The model suits a handful of messages: it has no size limits and
+does not split large operations into steps.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ INBOX = "1"
 UNDELETE_WINDOW_MS = 7 * d.DAY_MS
 SEEN = "$seen"
 
-Expected = dict[str, object]  # fields of the Done that a call answers with
+Expected = dict[str, object]  # the expected fields of a call's Done result
 
 
 @dataclass
@@ -34,12 +35,12 @@ class Mail:
     id: str
     raw: bytes
     words: set[str]
-    blob: str = ""  # of an upload
+    blob: str = ""  # set if the body came from an upload
     modseq: int = 0
     places: dict[str, Place] = field(default_factory=dict)
 
     def __deepcopy__(self, _: object) -> Mail:
-        """Quicker than the usual one: an account of thousands is copied for each call."""
+        """Copy faster than the default, because every call copies the whole account."""
         places = {
             number: Place(place.uid, place.deleted, place.modseq)
             for number, place in self.places.items()  # tidy: a plain dict
@@ -52,7 +53,7 @@ class Box:
     id: str
     name: str
     parent: str
-    life: int  # another one each time that a mailbox is made
+    life: int  # unique to each creation of a mailbox
     uid_next: int = 1
     highest_modseq: int = 0
 
@@ -78,7 +79,7 @@ class Account:
     changed: bool = False
 
     def now(self) -> int:
-        """The MODSEQ of the command, which has changed something."""
+        """Mark the account as changed and return the MODSEQ of the current command."""
         self.changed = True
         return self.modseq + 1
 
@@ -106,7 +107,10 @@ class Account:
             self.join(mail, box)
 
     def uploaded(self, blob: str) -> bytes:
-        """The bytes of a blob. It may be named as long as it waits, or a message is of it."""
+        """Return a blob's bytes.
+
+        A blob is valid while its upload is pending or a message uses it.
+        """
         raw = self.uploads.raw_of(blob)
         if raw is not None:
             return raw
@@ -159,17 +163,17 @@ class Account:
 
 
 class MailModel:
-    """All accounts. begin() before calls that travel together."""
+    """The model of all accounts. Call `begin()` before each batch of calls."""
 
     def __init__(self) -> None:
         self.accounts: dict[str, Account] = {}
-        self.gone: dict[str, Account] = {}  # the last life of accounts that were deleted
+        self.gone: dict[str, Account] = {}  # the last incarnation of each deleted account
         self.now_ms = d.START_MS
         self._lives = itertools.count(1)
         self._begun: dict[tuple[str, str], int] = {}
 
     def begin(self) -> None:
-        """UIDs that a call names are meant under the UIDVALIDITY of this moment."""
+        """Record each mailbox's incarnation; the batch's UIDs refer to this UIDVALIDITY."""
         self._begun = {
             (name, box.id): box.life
             for name, account in self.accounts.items()  # tidy: a plain dict
@@ -178,17 +182,19 @@ class MailModel:
         for account in self.accounts.values():  # tidy: a plain dict
             for row in list(account.kept.values()):  # tidy: a plain dict
                 if row.expunged_ms + UNDELETE_WINDOW_MS <= self.now_ms:
-                    row.mail.id += " expired"  # kept, and counted, until it is cleared away
+                    row.mail.id += " expired"  # an expired message still counts until it is purged
 
     def cleared(self) -> None:
-        """What can be undeleted no more is cleared away, and uploads that nothing came of."""
+        """Purge the messages that can no longer be undeleted, and the expired uploads."""
         for account in self.accounts.values():  # tidy: a plain dict
             for number in [n for n in account.kept if account.kept[n].mail.id.endswith("expired")]:
                 del account.kept[number]
             account.uploads.expire(self.now_ms)
 
     def run(self, call: d.Call, to: d.To | None = None) -> Expected | str:
-        """One call, or of a delivery one recipient; the reason, if it is to be refused."""
+        """Run a call, or one recipient of a delivery; return the expected fields or error
+        reason.
+        """
         try:
             return self._carry_out(call, to)
         except RefusedError as refused:

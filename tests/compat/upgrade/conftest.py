@@ -1,4 +1,4 @@
-"""The last release, installed; and the summary of `make upgrade`."""
+"""Fixtures that install the last release, and the summary table of `make upgrade`."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from tests.system.faults.rows import ROWS, table
 
 @pytest.fixture(scope="session", autouse=True)
 def compiled(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Nodes start from compiled files: else a restart takes most of its time to compile."""
+    """Let nodes cache bytecode, because compiling would otherwise dominate each restart."""
     if os.environ.pop("PYTHONDONTWRITEBYTECODE", None) is not None:
         os.environ["PYTHONPYCACHEPREFIX"] = str(tmp_path_factory.mktemp("compiled"))
 
 
 @pytest.fixture(scope="session")
 def before() -> Installed:
-    """What is upgraded from. Installing it, once, takes a few minutes."""
+    """Return the release to upgrade from. The first installation takes a few minutes."""
     return last_release()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """The table of all that ran under load."""
+    """Print the table of all scenarios that ran under load."""
     if ROWS:
         terminalreporter.section("upgrades")
         for line in table():

@@ -1,7 +1,7 @@
-"""The last release in an environment of its own: what an operator has before an upgrade.
+"""Install the last release in its own virtual environment, as the start of an upgrade.
 
-Its commit comes from the changelog, its files from git, and its own `make venv` installs what it
-locks. All lies under build/releases/, made once.
+The commit comes from the changelog and the files from git. The release's own `make venv` installs
+its locked dependencies. The result is cached under build/releases/.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ INSTALL_DEADLINE_S = 600.0
 
 @dataclass(frozen=True, slots=True)
 class Installed:
-    """python: runs the release's `mailraft`."""
+    """An installed release. `python` is the interpreter that runs its `mailraft` package."""
 
     version: str
     python: Path
 
 
 def last_release() -> Installed:
-    """Installs it where that was not done yet."""
+    """Return the last release, installing it first if necessary."""
     release = last_released(CHANGELOG.read_text("utf-8"))
     assert release is not None, "CHANGELOG.md records no released commit"
     assert release.commit is not None
@@ -47,7 +47,7 @@ def _unpack(commit: str, folder: Path) -> None:
         ["git", "-C", str(ROOT), "archive", commit], capture_output=True, check=True
     )
     folder.mkdir(parents=True, exist_ok=True)
-    # tarfile has its safe filter since Python 3.11.4 only.
+    # Use tar, because tarfile has a safe extraction filter only since Python 3.11.4.
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
 
 

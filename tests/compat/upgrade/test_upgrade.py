@@ -1,4 +1,4 @@
-"""Row 11 of the faults: nodes of the last release and of this tree in one cluster, under load."""
+"""Tests of a cluster under load that mixes nodes of the last release and of this tree."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.credentials import open_channel
 
-# Without the fixtures: installing the last release has a deadline of its own.
+# The timeout excludes fixtures, because installing the last release has its own deadline.
 pytestmark = [pytest.mark.timeout(420, func_only=True), pytest.mark.slow]
 
 OPTIONS = LocalOptions(shards=4)
-OPERATIONS = 150  # acknowledged in each state of the cluster
+OPERATIONS = 150  # operations to acknowledge in each state of the cluster
 REFUSED_DEADLINE_S = 20.0
 COMPLETE_DEADLINE_S = 20.0
-COMPARED_S = 4.5  # replicas compare the digests of their states every two seconds
+COMPARED_S = 4.5  # replicas compare their state digests every two seconds
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path, before: Installed) -> AsyncIterator[VersionedCluster]:
-    """Three nodes and a router of the last release, ready."""
+    """Start three nodes and a router of the last release, and wait until they are ready."""
     async with VersionedCluster(tmp_path / "cluster", OPTIONS, before.python) as running:
         await running.wait_ready()
         yield running
@@ -53,7 +53,7 @@ async def cluster(tmp_path: Path, before: Installed) -> AsyncIterator[VersionedC
 
 @pytest.fixture
 async def operator(cluster: VersionedCluster) -> AsyncIterator[Operator]:
-    """Who upgrades it."""
+    """Connect the operator client that performs the upgrade."""
     async with Operator(
         cluster.router_address, cluster.credentials(), deadline_s=30.0
     ) as connected:
@@ -61,14 +61,17 @@ async def operator(cluster: VersionedCluster) -> AsyncIterator[Operator]:
 
 
 def failed(history: History) -> list[str]:
-    """What a client got an error for."""
+    """Return a description of every operation for which a client received an error."""
     return [f"{each.kind.value}: {each.error}" for each in history.operations if each.error]
 
 
 async def bring_all(
     cluster: VersionedCluster, load: Load, nodes: Iterable[int], python: Path
 ) -> float:
-    """Restart one after the other with a version, under load; the longest that it took to serve."""
+    """Restart the nodes one by one with the given interpreter while the load runs.
+
+    Return the longest time, in seconds, that a restart took until the cluster was ready.
+    """
     longest_s = 0.0
     for node in nodes:
         with load.history.fault():
@@ -80,7 +83,7 @@ async def bring_all(
 
 
 async def nothing_differs(operator: Operator) -> None:
-    """Every shard has its replicas, and none has stopped or another state than its peers."""
+    """Assert that every shard is fully replicated and no replica has stopped or diverged."""
 
     async def complete() -> bool:
         alarms = {each.id for each in (await operator.status()).alarms}
@@ -93,11 +96,11 @@ async def nothing_differs(operator: Operator) -> None:
     assert not wrong, wrong
 
 
-async def test_a_rolling_upgrade_and_back(
+async def test_rolling_upgrade_and_rollback(
     cluster: VersionedCluster, operator: Operator, before: Installed
 ) -> None:
-    """Node by node to this version, then back, then here again and finalized: under load no call
-    fails, and nothing is lost or stale.
+    """Under load, a rolling upgrade, a rollback and a second, finalized upgrade fail no call, lose
+    no write and cause no stale read.
     """
     async with Load(cluster, seed=11, pinned=False) as load:
         began_s = time.monotonic()
@@ -119,16 +122,20 @@ async def test_a_rolling_upgrade_and_back(
         remark = (
             f"p99 before {before_ms:.0f} ms, during {during_ms:.0f} ms, ready in {away_s:.1f} s"
         )
-        await judge(f"11 rolling upgrade from {before.version}, back, again", cluster, load, remark)
+        await judge(
+            f"rolling upgrade from {before.version}, rollback, upgrade", cluster, load, remark
+        )
         assert failed(load.history) == []
         await nothing_differs(operator)
 
 
-async def test_leaders_of_either_version(
+async def test_mixed_cluster_works_with_leaders_of_either_version(
     cluster: VersionedCluster, operator: Operator, before: Installed
 ) -> None:
-    """With one node of this version, then two: first it leads all groups, then the others do; no
-    call fails, and nothing is lost or stale. Finalize is refused all the while.
+    """A mixed cluster fails no call, loses no write and serves no stale read.
+
+    First one node and then two run this version. In each state the new nodes lead all groups, and
+    then the old nodes do. The upgrade cannot be finalized at any point.
     """
     async with Load(cluster, seed=12, pinned=False) as load:
         for node in cluster.nodes[:2]:
@@ -140,14 +147,18 @@ async def test_leaders_of_either_version(
                     await finalize_is_refused(cluster, operator, python, before)
             await lead_from_all(cluster, operator)
             await nothing_differs(operator)
-        await judge(f"11 {before.version} and this tree, leaders on either side", cluster, load)
+        await judge(f"{before.version} and this tree, leaders of either version", cluster, load)
         assert failed(load.history) == []
 
 
 async def finalize_is_refused(
     cluster: VersionedCluster, operator: Operator, leading: Path, before: Installed
 ) -> None:
-    """A new leader names the nodes that are too old; an old one knows of no more to enable."""
+    """Assert that finalizing does not raise the feature level.
+
+    A leader of this version names the nodes that are too old. A leader of the last release knows no
+    higher feature level.
+    """
     if leading == TREE:
         old = [f"n{node}" for node in cluster.running(before.python)]
         with pytest.raises(errors.FeatureNotEnabledError) as refused:
@@ -158,9 +169,10 @@ async def finalize_is_refused(
         assert await operator.finalize() == BEFORE
 
 
-async def test_snapshots_between_versions(tmp_path: Path, before: Installed) -> None:
-    """A node that lost its disk gets everything from leaders of the other version, either way
-    round: logs are short, so as snapshots.
+async def test_snapshots_transfer_between_versions(tmp_path: Path, before: Installed) -> None:
+    """A node that lost its disk is rebuilt from leaders of the other version, in both directions.
+
+    The logs are kept short, so the node must receive snapshots.
     """
     cluster = VersionedCluster(tmp_path / "cluster", OPTIONS, before.python)
     cluster.entries_max = armed.ENTRIES_MAX
@@ -186,19 +198,21 @@ async def test_snapshots_between_versions(tmp_path: Path, before: Installed) -> 
                     await nothing_differs(operator)
                 assert snapshots_taken(cluster.child(lost).log_path)
             await lead_from_all(cluster, operator)
-            await judge(f"11 snapshots between {before.version} and this tree", cluster, load)
+            await judge(f"snapshots between {before.version} and this tree", cluster, load)
 
 
 def snapshots_taken(log: Path) -> int:
-    """How many snapshots a node has installed, by its log."""
+    """Return the number of installed snapshots that a node's log file reports."""
     return log.read_text("utf-8").count(" is live")
 
 
-async def test_after_finalize_a_node_cannot_go_back(
+async def test_node_cannot_be_downgraded_after_finalize(
     cluster: VersionedCluster, operator: Operator, before: Installed
 ) -> None:
-    """The release before starts neither on the folder nor on an empty one. Both times it says which
-    version is needed, and the node goes on with that.
+    """After finalizing, the last release starts on neither the existing nor an empty data
+    directory.
+
+    In both cases it reports which version is required, and the node resumes with that version.
     """
     async with Load(cluster, seed=13, pinned=False) as load:
         await bring_all(cluster, load, cluster.nodes, TREE)
@@ -226,13 +240,15 @@ async def test_after_finalize_a_node_cannot_go_back(
         shutil.rmtree(data, ignore_errors=True)
         data.with_name("kept").rename(data)
         await cluster.bring(last, TREE)
-        await judge("11 after finalize a node cannot go back", cluster, load, void_below=False)
+        await judge("no downgrade after finalize", cluster, load, void_below=False)
         await nothing_differs(operator)
 
 
 async def marked(cluster: VersionedCluster, node: int) -> None:
-    """Wait until a node goes by the new level, and its folder with it. One that ends before it
-    heard of it starts with the release before, and is refused by its peers alone.
+    """Wait until a node uses the new feature level and has recorded it in its data directory.
+
+    A node that stops before it learns of the new level still starts with the last release, and is
+    then rejected only by its peers.
     """
     async with open_channel(cluster.address_of(node), cluster.credentials()) as channel:
         stub = cluster_pb2_grpc.ClusterServiceStub(channel)
@@ -245,7 +261,7 @@ async def marked(cluster: VersionedCluster, node: int) -> None:
 
 
 async def logged(path: Path, text: str) -> None:
-    """Wait for a line of a process."""
+    """Wait until a log file contains `text`."""
 
     async def there() -> bool:
         return text in await asyncio.to_thread(path.read_text, "utf-8")
@@ -254,7 +270,7 @@ async def logged(path: Path, text: str) -> None:
 
 
 def has_ended(child: VersionedChild) -> Callable[[], Awaitable[bool]]:
-    """Whether a process runs no more."""
+    """Return an async predicate that is true once the process has exited."""
 
     async def ended() -> bool:
         return not child.running
@@ -262,10 +278,10 @@ def has_ended(child: VersionedChild) -> Callable[[], Awaitable[bool]]:
     return ended
 
 
-async def test_commands_of_the_release_before_work_on_this_tree(
+async def test_cli_of_last_release_works_with_upgraded_cluster(
     cluster: VersionedCluster, operator: Operator, before: Installed, tmp_path: Path
 ) -> None:
-    """Services are upgraded after the cluster: an old client goes on, also once it is finalized."""
+    """An old client keeps working after finalizing, since applications are upgraded last."""
     for node in (*cluster.nodes, 0):
         await cluster.bring(node, TREE)
     await operator.finalize()

@@ -1,4 +1,4 @@
-"""A cluster of processes of two versions: each process runs the one that it is told to."""
+"""A local cluster in which each process can run either the last release or this tree."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ from mailraft.v1 import job_pb2
 from mailraft.wire import feature_levels
 
 TREE = Path(sys.executable)
-BEFORE = feature_levels.LEVEL - 1  # the last release's: there is one level a release
+BEFORE = feature_levels.LEVEL - 1  # the last release's feature level; each release adds one
 JOB_DEADLINE_S = 30.0
 READY_DEADLINE_S = 30.0
 LEADERS_DEADLINE_S = 15.0
 
 
 class VersionedChild(Child):
-    """Runs by `python` from its next start on. entries_max: its log is that short."""
+    """A child process that runs under the interpreter `python` from its next start.
+
+    If `entries_max` is set, the process limits its Raft logs to that many entries.
+    """
 
     entries_max = 0
 
@@ -35,7 +38,7 @@ class VersionedChild(Child):
         self._arguments = (*arguments, "--with-parent")
 
     def start(self) -> None:
-        # -I: nothing of this tree's environment reaches the release.
+        # -I isolates the release from this tree's environment.
         alone = "-P" if self.python == TREE else "-I"
         how = ["-m", armed.CLI]
         if self.entries_max:
@@ -45,9 +48,9 @@ class VersionedChild(Child):
 
 
 class VersionedCluster(LocalCluster):
-    """Begins with all processes of one version, on a map as the last release makes it.
+    """A cluster that starts with one version and a cluster map as the last release creates it.
 
-    entries_max: nodes keep logs that are this short; 0: as long as they want.
+    `entries_max` limits the length of the nodes' Raft logs; 0 keeps the default.
     """
 
     entries_max = 0
@@ -57,13 +60,13 @@ class VersionedCluster(LocalCluster):
         self._python = python
 
     def child(self, node: int) -> VersionedChild:
-        """A node's process; 0: the router's."""
+        """Return the process of a node, or of the router if `node` is 0."""
         child = self._nodes[node] if node else self._router
         assert isinstance(child, VersionedChild)
         return child
 
     async def bring(self, node: int, python: Path) -> None:
-        """Restart a node, or the router (0), with another version, as an operator does it."""
+        """Restart a node, or the router (0), with another version, as an operator would."""
         child = self.child(node)
         child.terminate()
         assert await child.stopped(10.0), f"{child.name} did not stop in time"
@@ -72,7 +75,7 @@ class VersionedCluster(LocalCluster):
         await self.wait_ready(READY_DEADLINE_S)
 
     def running(self, python: Path) -> list[int]:
-        """Nodes that run this version."""
+        """Return the nodes that run under the given interpreter."""
         return [node for node in self.nodes if self.child(node).python == python]
 
     def _settle_map(self) -> int:
@@ -95,14 +98,14 @@ class VersionedCluster(LocalCluster):
 
 
 async def until(condition: Callable[[], Awaitable[bool]], deadline_s: float) -> None:
-    """Wait for it."""
+    """Poll until `condition` is true, for at most `deadline_s` seconds."""
     async with asyncio.timeout(deadline_s):
         while not await condition():  # noqa: ASYNC110
             await asyncio.sleep(0.1)
 
 
 async def lead_from(cluster: VersionedCluster, operator: Operator, nodes: Iterable[int]) -> None:
-    """Have every group, the meta group too, led by one of these nodes: the others are drained."""
+    """Drain all other nodes, so that `nodes` lead every group, including the meta group."""
     wanted = set(nodes)
     for node in cluster.nodes:
         if node in wanted:
@@ -118,13 +121,13 @@ async def lead_from(cluster: VersionedCluster, operator: Operator, nodes: Iterab
 
 
 async def lead_from_all(cluster: VersionedCluster, operator: Operator) -> None:
-    """End the drains."""
+    """Undrain every node."""
     for node in cluster.nodes:
         await operator.undrain(node)
 
 
 async def _leaders(cluster: VersionedCluster) -> set[int]:
-    """Nodes that lead anything, as the nodes themselves tell."""
+    """Return the nodes that lead at least one group, according to the nodes' own maps."""
     maps = (await cluster.maps(cluster.nodes)).values()
     groups = [group for each in maps for group in (each.meta, *each.shards)]
     newest = {group.id: group.leader for group in sorted(groups, key=lambda it: it.leader.term)}

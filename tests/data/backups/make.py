@@ -1,13 +1,14 @@
-"""Wrote the stores in this folder, each with the code of the release that it is named after.
+"""Generate the backup stores in this directory with the code of an earlier release.
 
-    python tests/data/backups/make.py 0.3.0 CHECKOUT    # a checkout of that release
+   python tests/data/backups/make.py 0.3.0 CHECKOUT    # a checkout of that release
 
-What a release wrote is never written again.
+This script imports the modules of that release, so it uses their old names. The stores of a release
+are never regenerated.
 
-  plain       two backups, the second on the first, and the log behind both
-  forced      the majority was lost with three mails, and another replica was forced: this release
-              archived on, and took the next backup on the one before
-  forced-one  with one mail
+ plain       a full backup, incremental backups, and the archived log that follows them
+  forced      the majority was lost with three messages and another replica was forced; the
+              release kept archiving and based the next backup on the previous one
+  forced-one  the same as `forced`, with one lost message
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from pathlib import Path
 VERSION, CHECKOUT = sys.argv[1], Path(sys.argv[2]).resolve()
 HERE, SCRATCH = Path(__file__).parent, Path("build") / "old-backups" / VERSION
 
-# The folders of that release in the shape they have once installed: found before this tree's.
+# Arrange the release's directories as an installation would, ahead of this tree on sys.path.
 ROOMS = {name: CHECKOUT / name for name in ("node", "router", "client", "cluster")}
 ROOMS |= {name: CHECKOUT / "proto" / "mailraft" / name for name in ("v1", "internal", "wire")}
 (SCRATCH / "tree" / "mailraft").mkdir(parents=True)
@@ -49,29 +50,29 @@ from mailraft.wire import bodies  # noqa: E402
 
 
 def mail(number: int) -> bytes:
-    """One that no other is like, in size too."""
+    """Return a message whose content and size are unique to `number`."""
     return b"Subject: %d\r\n\r\n" % number + random.Random(number).randbytes(600 + number)
 
 
 class Shard(BackedUpShard):
-    """Takes entries of another one, and can be forced."""
+    """A shard replica that can copy entries from another replica and can be forced."""
 
     term = 1
 
     def put(self, entry: Entry) -> None:
-        """Append and apply."""
+        """Append an entry to the log and apply it."""
         self.engine.write([AppendEntries(GROUP, (entry,))])
         self.apply(entry)
 
     def apply(self, entry: Entry) -> None:
-        """One that is in the log."""
+        """Apply an entry that is already in the log."""
         effects = self._machine.apply(self.engine.view(GROUP), entry).effects
         self.engine.write([ApplyWrite(GROUP, entry.index, entry.term, effects)])
         self.entries.append(entry)
         self.term = entry.term
 
     def mail(self, *numbers: int) -> None:
-        """Each at the millisecond of its number."""
+        """Deliver one message per number, using the number as its time in milliseconds."""
         for number in numbers:
             command, packed = delivery("alice", mail(number), number), bodies.pack(mail(number))
             payload, own = self._machine.encode([Proposal(command, (packed,))])
@@ -79,7 +80,7 @@ class Shard(BackedUpShard):
             self.put(Entry(last + 1, self.term, EntryKind.COMMAND, payload, own))
 
     def force(self) -> None:
-        """It goes on alone, and elects itself."""
+        """Force this replica to be the only member of its group, and elect it."""
         from mailraft.node import forcing  # noqa: PLC0415  # not in every release
 
         self.engine.write([SaveHardState(GROUP, HardState(self.term, 0))])
@@ -90,20 +91,20 @@ class Shard(BackedUpShard):
 
     @property
     def time_ms(self) -> int:
-        """Of the newest command."""
+        """The timestamp of the newest applied command."""
         row = self.engine.view(GROUP).get(keys.SHARD_CLOCK) or b""
         return int(record_pb2.ClockRecord.FromString(row).clock_ms)
 
 
 class Written:
-    """A store that gets backups and segments."""
+    """A backup store to which backups and archived log segments are written."""
 
     def __init__(self, name: str) -> None:
         self._store = Folder(HERE / VERSION / name, create=True)
         self._archive, self._at = Archive(self._store, CLUSTER), 0
 
     def backup(self, shard: Shard, number: int, parent: Manifest | None = None) -> Manifest:
-        """As create() of the release makes it."""
+        """Write a backup in the same way as the release's `create()`."""
         before = parent.shards[0] if parent is not None else None
         source = shard.engine.snapshot(GROUP, bodies_above=before.index if before else 0)
         writer = ShardWriter(self._store, GROUP, source.applied, before)
@@ -118,7 +119,8 @@ class Written:
             ended_ms=shard.time_ms,
             parent=parent.id if parent is not None else "",
             new_bytes=writer.new_bytes,
-            # A stream looked at the map when it began: it does not tell that a shard was forced.
+            # A backup stream read the cluster map only at startup, so the map does not show that a
+            # shard was forced.
             cluster_map={
                 "clusterId": CLUSTER,
                 "shards": [{"id": GROUP, "configurationVersion": "1"}],
@@ -131,14 +133,18 @@ class Written:
         return made
 
     def stream(self, shard: Shard) -> None:
-        """As a stream of the release archives what lies behind the index that it has."""
+        """Archive the entries after the last archived index, as the release's stream does."""
         new = [entry_to_wire(each) for each in shard.entries if each.index > self._at]
         self._at = max([self._at, *(each.index for each in new)])
         self._archive.add({GROUP: new}, {GROUP: Reach(self._at, shard.time_ms)})
 
 
 def write(name: str, lost: int) -> None:
-    """One store. lost: how many of eight mails the replica that is forced has not; 0: none is."""
+    """Write one backup store.
+
+    `lost` is how many of the first eight messages the forced replica lacks. With 0, no replica is
+    forced.
+    """
     store, one = Written(name), Shard(SCRATCH / f"{name}-one")
     one.create("alice")
     one.mail(1, 2, 3)
