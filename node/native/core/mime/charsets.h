@@ -12,7 +12,7 @@ using TextCursor = BasicCursor<TextView>;
 constexpr char32_t REPLACEMENT = 0xfffd;
 
 // Returns the same result as Python's str.isspace().
-inline bool is_white(char32_t c) {
+inline bool is_whitespace(char32_t c) {
   if (c < 0x85) return c <= ' ' && (is_space(c) || c >= 0x1c);
   constexpr TextView OTHERS = U"\x85\xa0\x1680\x2028\x2029\x202f\x205f\x3000";
   return (c >= 0x2000 && c <= 0x200a) || OTHERS.find(c) != NOT_FOUND;
@@ -29,7 +29,7 @@ inline Text from_cp1252(Bytes content) {
 
 // Decodes the next UTF-8 character. The longest prefix of an invalid sequence that could have
 // started a character becomes one REPLACEMENT (Unicode, table 3-7).
-inline char32_t next_of_utf8(Cursor& from) {
+inline char32_t read_utf8_char(Cursor& from) {
   char32_t first = from.next();
   if (first < 0x80) return first;
   if (first < 0xc2 || first > 0xf4) return REPLACEMENT;
@@ -46,7 +46,7 @@ inline char32_t next_of_utf8(Cursor& from) {
 
 inline Text from_utf8(Bytes content) {
   Text text;
-  for (Cursor from{content}; !from.at_end();) text += next_of_utf8(from);
+  for (Cursor from{content}; !from.at_end();) text += read_utf8_char(from);
   return text;
 }
 
@@ -56,7 +56,7 @@ inline void append_utf8(string& out, char32_t c) {
   while (more--) out += char(0x80 | (c >> 6 * more & 0x3f));
 }
 
-inline Text guessed(Bytes content, Bytes charset) {
+inline Text decode_text(Bytes content, Bytes charset) {
   string name = to_lower(charset);
   if (is_in(name, {"iso-8859-1", "windows-1252"})) return from_cp1252(content);
   bool is_utf8 = is_in(name, {"", "utf-8", "us-ascii"});

@@ -24,19 +24,19 @@ inline bool read_field(Field field, const vector<string>& values, Derived& deriv
   if (field <= BCC) {
     std::array lists = {&envelope.from, &envelope.sender, &envelope.reply_to,
                         &envelope.to,   &envelope.cc,     &envelope.bcc};
-    auto addresses = addresses_of(value);
+    auto addresses = parse_addresses(value);
     if (!addresses) return false;
     *lists.at(field) = std::move(*addresses);
   } else if (field == SUBJECT) {
-    auto subject = decoded(value);
+    auto subject = decode_words(value);
     if (!subject || subject->size() > SUBJECT_MAX_BYTES) return false;
     envelope.subject = *subject;
   } else if (field == DATE) {
-    envelope.sent_time_ms = time_ms_of(value);
+    envelope.sent_time_ms = parse_date_ms(value);
     if (!envelope.sent_time_ms) return false;
     envelope.date = value;
   } else {
-    auto ids = ids_of(value);
+    auto ids = parse_ids(value);
     if (!ids) return false;
     if (field == MESSAGE_ID) envelope.message_id = ids->at(0);
     if (field == IN_REPLY_TO) envelope.in_reply_to = *ids;
@@ -46,24 +46,24 @@ inline bool read_field(Field field, const vector<string>& values, Derived& deriv
 }
 
 // Returns the IDs of the message's ancestors, starting with its parent.
-inline vector<Bytes> answered_ids(const Derived& derived) {
+inline vector<Bytes> list_ancestor_ids(const Derived& derived) {
   vector<Bytes> ids = derived.envelope.in_reply_to;
   ids.insert(ids.end(), derived.references.rbegin(), derived.references.rend());
   return ids;
 }
 
-inline bool may_answer_a_person(const Header& header, const Derived& derived) {
-  string people;
+inline bool may_have_address_in_ids(const Header& header, const Derived& derived) {
+  string addresses;
   for (int field = FROM; field <= BCC; field++)
-    for (const string& value : header.values[field]) people += to_lower(value) + ' ';
-  auto is_nobody = [&](Bytes id) { return index_of(people, to_lower(id), 0) == NOT_FOUND; };
-  return !all(answered_ids(derived), is_nobody);
+    for (const string& value : header.values[field]) addresses += to_lower(value) + ' ';
+  auto is_not_address = [&](Bytes id) { return index_of(addresses, to_lower(id), 0) == NOT_FOUND; };
+  return !all(list_ancestor_ids(derived), is_not_address);
 }
 
 inline vector<Bytes> thread_ids(const Derived& derived) {
   vector<Bytes> ids;
   if (!derived.envelope.message_id.empty()) ids.push_back(derived.envelope.message_id);
-  for (Bytes id : answered_ids(derived))
+  for (Bytes id : list_ancestor_ids(derived))
     if (ids.size() < THREAD_KEYS_MAX && !has(ids, id)) ids.push_back(id);
   return ids;
 }
@@ -76,33 +76,34 @@ inline std::bitset<FIELD_COUNT> read_envelope(const Header& header, Derived& der
   };
   for (Field field : {IN_REPLY_TO, REFERENCES, MESSAGE_ID, SUBJECT, DATE}) read(field);
   // Python removes addresses from the message IDs, for which it needs all address fields.
-  bool needs_people = left[IN_REPLY_TO] || left[REFERENCES] || may_answer_a_person(header, derived);
+  bool needs_addresses =
+      left[IN_REPLY_TO] || left[REFERENCES] || may_have_address_in_ids(header, derived);
   for (Field field : {FROM, SENDER, REPLY_TO, TO, CC, BCC})
-    needs_people ? void(left.set(field)) : read(field);
+    needs_addresses ? void(left.set(field)) : read(field);
   return left;
 }
 
 inline string derive(Bytes raw) {
   Header header = read_header(raw);
-  NativeDerived made{};
-  made.derived.parser_version = PARSER_VERSION;
-  made.body_offset = raw.size() - header.body.size();
-  std::bitset<FIELD_COUNT> left = read_envelope(header, made.derived);
-  made.thread_ids = thread_ids(made.derived);
+  NativeDerived result{};
+  result.derived.parser_version = PARSER_VERSION;
+  result.body_offset = raw.size() - header.body.size();
+  std::bitset<FIELD_COUNT> left = read_envelope(header, result.derived);
+  result.thread_ids = thread_ids(result.derived);
   try {
-    Look look;
-    look.at(header);
-    made.derived.preview = look.preview;
-    made.derived.has_attachment = look.attached;
-    made.charset = look.charset;
+    BodyScanner scanner;
+    scanner.visit(header);
+    result.derived.preview = scanner.preview;
+    result.derived.has_attachment = scanner.attached;
+    result.charset = scanner.charset;
   } catch (Unsupported) {
-    made.left_body = true;
+    result.left_body = true;
     for (Field field : {CONTENT_TYPE, TRANSFER_ENCODING, DISPOSITION, CONTENT_ID}) left.set(field);
   }
   for (int field = 0; field < FIELD_COUNT; field++)
     for (const string& value : header.values[field])
-      if (left[field]) made.left_fields += string(FIELD_NAMES[field]) + ':' + value + '\n';
-  return serialize_message(made);
+      if (left[field]) result.left_fields += string(FIELD_NAMES[field]) + ':' + value + '\n';
+  return serialize_message(result);
 }
 
 }  // namespace mime

@@ -7,7 +7,7 @@
 namespace mime {
 
 // Decodes one encoded word. The cursor must be just after its "=?".
-inline Text encoded_word(Cursor& from) {
+inline Text read_encoded_word(Cursor& from) {
   bool is_utf8 = from.skip("utf-8?");
   require(is_utf8 || from.skip("iso-8859-1?") || from.skip("windows-1252?"));
   bool is_base64 = from.skip("b?");
@@ -22,7 +22,7 @@ inline Text encoded_word(Cursor& from) {
 }
 
 // Decodes the encoded words in a printable ASCII value. Returns nullopt if one is unsupported.
-inline optional<string> decoded(Bytes value) try {
+inline optional<string> decode_words(Bytes value) try {
   string text;
   for (Cursor from{value};;) {
     Bytes gap = from.take(std::min(from.rest.find("=?"), from.rest.size()));
@@ -30,7 +30,7 @@ inline optional<string> decoded(Bytes value) try {
     require(!contains(gap, "?"));
     bool is_between_words = gap.data() != value.data() && all(gap, is_blank);
     if (!is_between_words) text += gap;
-    for (char32_t c : encoded_word(from)) append_utf8(text, c);
+    for (char32_t c : read_encoded_word(from)) append_utf8(text, c);
   }
 } catch (Unsupported) {
   return {};

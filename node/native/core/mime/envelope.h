@@ -16,7 +16,7 @@ constexpr size_t DATE_MAX_CHARS = 256;
 
 // Parses a list of addresses in the forms name <local@domain>, "name" <local@domain> and
 // local@domain. The form local@domain (name) is accepted if it is the only address.
-inline optional<vector<Address>> addresses_of(Bytes value) {
+inline optional<vector<Address>> parse_addresses(Bytes value) {
   constexpr Bytes ENDS_ATOM = " \t\"<>,:;()@\\", ENDS_NAME = ENDS_ATOM.substr(2);
   vector<Address> found;
   for (Cursor from{value}; !from.at_end(); from.take_while(is_blank)) {
@@ -30,7 +30,7 @@ inline optional<vector<Address>> addresses_of(Bytes value) {
       address.name = strip(named.take_until(ENDS_NAME), is_blank);
     }
     bool in_brackets = named.skip("<");
-    optional<string> name = in_brackets ? decoded(address.name) : "";
+    optional<string> name = in_brackets ? decode_words(address.name) : "";
     if (!name || (!in_brackets && from.starts_with("=?"))) return {};
     address.name = *name;
     if (in_brackets) from = named;
@@ -53,7 +53,7 @@ inline optional<vector<Address>> addresses_of(Bytes value) {
 }
 
 // Parses a list of message IDs in angle brackets, which may be followed by a phrase.
-inline optional<vector<Bytes>> ids_of(Bytes value) {
+inline optional<vector<Bytes>> parse_ids(Bytes value) {
   vector<Bytes> found;
   Cursor from{value};
   while (from.skip("<")) {
@@ -74,7 +74,7 @@ inline int64_t days_since_1970(int year, int month, int day) {
 }
 
 // Parses a date such as "Tue, 2 Mar 2010 09:41:07 +0100" into milliseconds since the Unix epoch.
-inline optional<int64_t> time_ms_of(Bytes value) {
+inline optional<int64_t> parse_date_ms(Bytes value) {
   Cursor from{value};
   bool is_common = value.size() <= DATE_MAX_CHARS;
   auto blanks = [&] { is_common &= !from.take_while(is_blank).empty(); };

@@ -8,8 +8,8 @@
 namespace mime {
 
 // These are lower than Python's limits, so the fast path never has to truncate anything.
-constexpr size_t USUAL_HEADER_BYTES = 64 * 1024, USUAL_LINES = 2'000, USUAL_VALUE_BYTES = 2'048;
-constexpr int USUAL_PARAMETERS = 16;
+constexpr size_t HEADER_MAX_BYTES = 64 * 1024, LINES_MAX = 2'000, VALUE_MAX_BYTES = 2'048;
+constexpr int PARAMETERS_MAX = 16;
 
 enum Field {
   FROM, SENDER, REPLY_TO, TO, CC, BCC, IN_REPLY_TO, REFERENCES, MESSAGE_ID, SUBJECT, DATE,
@@ -41,7 +41,7 @@ inline Header read_header(Bytes part) {
     if (!number) is_crlf = has_cr;
     line.remove_suffix(has_cr);
     require(has_cr == is_crlf && line.find('\r') == NOT_FOUND && line.find('\0') == NOT_FOUND);
-    require(number < USUAL_LINES && part.size() - from.rest.size() < USUAL_HEADER_BYTES);
+    require(number < LINES_MAX && part.size() - from.rest.size() < HEADER_MAX_BYTES);
     if (line.empty()) break;
     if (number && is_blank(line.front())) {
       if (value) *value += line;
@@ -67,7 +67,7 @@ struct Value {
 inline Value split_value(const Header& header, Field field) {
   if (!header.has(field)) return {};
   Cursor from{header.values[field].front()};
-  require(from.rest.size() <= USUAL_VALUE_BYTES && all(from.rest, is_printable));
+  require(from.rest.size() <= VALUE_MAX_BYTES && all(from.rest, is_printable));
   Bytes kind = strip(from.take_until(";"), is_blank);
   require(kind.find_first_of("(\" \t") == NOT_FOUND);
   return {to_lower(kind), from.rest};
@@ -80,10 +80,10 @@ inline bool skip_equals(Cursor& from) {
   return true;
 }
 
-inline Bytes boundary_of(Bytes parameters) {
+inline Bytes find_boundary(Bytes parameters) {
   Cursor from{parameters};
   for (int count = 0;; count++) {
-    require(count < USUAL_PARAMETERS && from.skip(";"));
+    require(count < PARAMETERS_MAX && from.skip(";"));
     from.take_while(is_blank);
     Bytes name = from.take_until(" \t=;\"");
     require(!name.empty() && skip_equals(from));
@@ -96,7 +96,7 @@ inline Bytes boundary_of(Bytes parameters) {
   }
 }
 
-inline Bytes charset_of(Bytes parameters) {
+inline Bytes find_charset(Bytes parameters) {
   Cursor from{parameters};
   if (!from.skip_past("charset")) return {};
   size_t start = parameters.size() - from.rest.size() - Bytes("charset").size();
@@ -107,7 +107,7 @@ inline Bytes charset_of(Bytes parameters) {
   return name;
 }
 
-inline bool names_file(Bytes parameters) {
+inline bool has_file_name(Bytes parameters) {
   for (Cursor from{parameters}; from.skip_past(";");) {
     from.take_while(is_blank);
     from.skip("file");

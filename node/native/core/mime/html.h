@@ -9,7 +9,7 @@ constexpr int TOKENS_MAX = 5'000;
 constexpr size_t ENOUGH_CHARS = 384;
 
 // Decodes a character reference after its "&". Uncommon names are left to Python.
-inline char32_t entity(TextCursor& from) {
+inline char32_t read_entity(TextCursor& from) {
   constexpr std::pair<Bytes, char32_t> NAMED[] = {
       {"nbsp", 0xa0}, {"amp", '&'},   {"lt", '<'},      {"gt", '>'},      {"quot", '"'},
       {"copy", 0xa9}, {"shy", 0xad},  {"zwnj", 0x200c}, {"rsquo", 0x2019}};
@@ -28,16 +28,16 @@ inline char32_t entity(TextCursor& from) {
   throw Unsupported();
 }
 
-inline Text unescaped(TextView escaped) {
+inline Text unescape(TextView escaped) {
   Text text;
   for (TextCursor from{escaped}; text += from.take_until("&"), from.skip("&");)
-    text += entity(from);
+    text += read_entity(from);
   return text;
 }
 
 // Returns a tag name in lower case. Names with non-ASCII letters are left to Python, which knows
 // their case mappings.
-inline string tag_name(TextCursor from) {
+inline string peek_tag_name(TextCursor from) {
   string name = from.skip("o:") ? "o:" : "";
   for (char32_t c : from.take_while(is_word)) name += char(lower(c));
   require(from.peek() < 0x80);
@@ -60,25 +60,25 @@ inline void skip_tag(TextCursor& from) {
 
 // Skips a comment or an invisible element such as a style or script, if one starts at the cursor.
 // The cursor must be just after a "<". Returns whether anything was skipped.
-inline bool skip_unread(TextCursor& from) {
+inline bool skip_invisible(TextCursor& from) {
   if (from.skip("!--")) return from.skip_past("-->"), true;
-  string name = tag_name(from);
+  string name = peek_tag_name(from);
   if (!is_in(name, {"style", "script", "title", "xml"})) return false;
   char32_t next = from.peek(name.size());
-  if (next != '>' && (!is_white(next) || from.peek(name.size() + 1) == '/')) return false;
-  while (from.skip_past("</") && !Cursor{tag_name(from)}.starts_with(name)) continue;
+  if (next != '>' && (!is_whitespace(next) || from.peek(name.size() + 1) == '/')) return false;
+  while (from.skip_past("</") && !Cursor{peek_tag_name(from)}.starts_with(name)) continue;
   skip_rest_of_tag(from);
   return true;
 }
 
-inline bool parts_no_words(Bytes tag) {
+inline bool is_inline_tag(Bytes tag) {
   return is_in(tag, {"a",    "abbr", "b",     "bdi",  "bdo",    "big",    "cite", "code",
                      "del",  "em",   "font",  "i",    "ins",    "kbd",    "mark", "nobr",
                      "q",    "s",    "small", "samp", "strike", "strong", "span", "sub",
                      "sup",  "tt",   "u",     "var",  "wbr",    "o:p"});
 }
 
-inline Text lines_of_html(TextView markup) {
+inline Text html_to_text(TextView markup) {
   size_t start = 0, size = 0, depth = 0;  // depth is the nesting depth of blockquotes.
   for (size_t body : {markup.find(U"<body"), markup.find(U"<BODY")})
     if (body != NOT_FOUND) start = std::max(start, body);
@@ -86,30 +86,30 @@ inline Text lines_of_html(TextView markup) {
   Text text;
   auto add_words = [&](TextView words) {
     std::replace_copy(words.begin(), words.end(), back_inserter(text), U'\n', U' ');
-    size += depth ? 0 : strip(words, is_white).size();
+    size += depth ? 0 : strip(words, is_whitespace).size();
   };
   for (int token = 0; token < TOKENS_MAX && !from.at_end() && size <= ENOUGH_CHARS; token++) {
     if (!from.skip("<")) {
       add_words(from.take_until("<"));
       continue;
     }
-    if (skip_unread(from)) continue;
+    if (skip_invisible(from)) continue;
     bool closes = from.skip("/");
-    string name = tag_name(from);
+    string name = peek_tag_name(from);
     if (name == "blockquote") {
       skip_rest_of_tag(from);
       depth = closes ? depth - (depth > 0) : depth + 1;
       text += depth ? U"\n>" : U"\n";
     } else if (closes || is_letter(from.peek()) || is_in(from.peek(), "!?")) {
       skip_tag(from);
-      if (parts_no_words(name)) continue;
-      from.take_while(is_white);
+      if (is_inline_tag(name)) continue;
+      from.take_while(is_whitespace);
       text += depth ? U"\n>" : U"\n";
     } else {
       add_words(U"<");
     }
   }
-  return unescaped(text);
+  return unescape(text);
 }
 
 }  // namespace mime

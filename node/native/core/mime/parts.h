@@ -17,7 +17,7 @@ inline size_t index_of(Bytes text, Bytes part, size_t start) {
   return found ? static_cast<const char*>(found) - text.data() : NOT_FOUND;
 }
 
-inline vector<Bytes> parts_of(Bytes body, Bytes boundary) {
+inline vector<Bytes> split_parts(Bytes body, Bytes boundary) {
   string delimiter = "--" + string(boundary);
   vector<Bytes> parts;
   size_t first = NOT_FOUND, at = 0;
@@ -64,45 +64,46 @@ inline optional<bool> bare_text_is_html(Bytes part) {
   return is_html;
 }
 
-class Look {
+class BodyScanner {
  public:
   string preview, charset;
   bool attached = false;
 
   // Visits a part and its children. `parent_subtype` is the subtype of the enclosing multipart, or
   // empty for the message itself.
-  void at(const Header& part, Bytes within = "", int level = 0) {
+  void visit(const Header& part, Bytes parent_subtype = "", int level = 0) {
     Value type = split_value(part, CONTENT_TYPE);
     if (Cursor kind{type.kind}; kind.skip("multipart/")) {
       require(level < LEVELS_MAX && kind.rest != "digest");
-      return at_parts(parts_of(part.body, boundary_of(type.parameters)), kind.rest, level + 1);
+      vector<Bytes> parts = split_parts(part.body, find_boundary(type.parameters));
+      return visit_parts(parts, kind.rest, level + 1);
     }
     if (!contains(type.kind, "/")) type.kind = "text/plain";
-    if (is_attachment(part, type, within)) {
+    if (is_attachment(part, type, parent_subtype)) {
       attached = true;
     } else if (is_in(type.kind, {"text/plain", "text/html", "text/enriched"})) {
       seen_text_ = true;
       seen_html_ |= type.kind == "text/html";
-      Bytes named = charset_of(type.parameters);
+      Bytes named = find_charset(type.parameters);
       if (charset.empty()) charset = named;
-      if (preview.empty()) preview = preview_of(part, named, type.kind != "text/plain");
+      if (preview.empty()) preview = build_preview(part, named, type.kind != "text/plain");
     }
   }
 
  private:
-  void at_parts(const vector<Bytes>& parts, Bytes within, int level) {
+  void visit_parts(const vector<Bytes>& parts, Bytes parent_subtype, int level) {
     require(!parts.empty());
     for (Bytes part : parts) {
       if (auto is_html = preview.empty() ? std::nullopt : bare_text_is_html(part)) {
         seen_html_ |= *is_html;
         continue;
       }
-      at(read_header(part), within, level);
-      if (!preview.empty() && (attached || has_no_files(within))) break;
+      visit(read_header(part), parent_subtype, level);
+      if (!preview.empty() && (attached || has_no_files(parent_subtype))) break;
     }
   }
 
-  static bool has_no_files(Bytes within) { return is_in(within, {"encrypted", "report"}); }
+  static bool has_no_files(Bytes subtype) { return is_in(subtype, {"encrypted", "report"}); }
 
   static bool is_signature_or_key(Bytes kind) {
     Cursor from{kind};
@@ -111,17 +112,18 @@ class Look {
     return is_in(from.rest, {"pgp-signature", "pgp-encrypted", "pkcs7-signature", "pkcs7-mime"});
   }
 
-  bool is_attachment(const Header& part, const Value& type, Bytes within) const {
+  bool is_attachment(const Header& part, const Value& type, Bytes parent_subtype) const {
     Value disposition = split_value(part, DISPOSITION);
     Bytes main = Cursor{type.kind}.take_until("/");
-    bool says_so = disposition.kind == "attachment", has_id = part.has(CONTENT_ID);
-    bool has_name = names_file(type.parameters) || names_file(disposition.parameters);
-    if (is_signature_or_key(type.kind) || has_no_files(within)) return false;
-    if (within == "related" && is_in(main, {"image", "text", "font"})) return says_so && !has_id;
+    bool is_attached = disposition.kind == "attachment", has_id = part.has(CONTENT_ID);
+    bool has_name = has_file_name(type.parameters) || has_file_name(disposition.parameters);
+    if (is_signature_or_key(type.kind) || has_no_files(parent_subtype)) return false;
+    if (parent_subtype == "related" && is_in(main, {"image", "text", "font"}))
+      return is_attached && !has_id;
     if (is_in(type.kind, {"text/plain", "text/html"}))
-      return says_so || (seen_text_ && within != "alternative" && has_name);
+      return is_attached || (seen_text_ && parent_subtype != "alternative" && has_name);
     if (is_in(main, {"text", "message"}))
-      return says_so || (within.empty() ? has_name : within != "alternative");
+      return is_attached || (parent_subtype.empty() ? has_name : parent_subtype != "alternative");
     return !(main == "image" && disposition.kind == "inline" && has_id && seen_html_);
   }
 

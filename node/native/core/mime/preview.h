@@ -16,7 +16,7 @@ inline bool has_digit(TextView line) {
   return false;
 }
 
-inline void drop_announcement(vector<TextView>& kept) {
+inline void drop_attribution(vector<TextView>& kept) {
   if (kept.empty() || kept.back().back() != ':') return;
   if (has_digit(kept.back()))
     kept.pop_back();
@@ -33,12 +33,12 @@ inline bool keep_unquoted(TextView text, vector<TextView>& kept) {
     TextCursor line{from.take_until(line_end)};
     if (line.starts_with(">")) {
       if (in_quote) continue;
-      drop_announcement(kept);
+      drop_attribution(kept);
       if (!kept.empty() && size > ENOUGH_BEFORE_QUOTE_CHARS) return true;
       in_quote = true;
     } else if (line.starts_with("-----") || line.starts_with("_____")) {
       if (size) return true;
-    } else if (TextView words = strip(line.rest, is_white); !words.empty()) {
+    } else if (TextView words = strip(line.rest, is_whitespace); !words.empty()) {
       in_quote = false;
       kept.push_back(words);
       size += words.size();
@@ -48,8 +48,8 @@ inline bool keep_unquoted(TextView text, vector<TextView>& kept) {
   return false;
 }
 
-inline string shortened(const vector<TextView>& lines) {
-  constexpr TextView UNSEEN = U"\xad\x34f\x200b\x200c\x200d\x2060\xfeff";
+inline string shorten(const vector<TextView>& lines) {
+  constexpr TextView ZERO_WIDTH = U"\xad\x34f\x200b\x200c\x200d\x2060\xfeff";
   string preview;
   size_t count = 0;
   auto add = [&](char32_t c) {
@@ -58,9 +58,9 @@ inline string shortened(const vector<TextView>& lines) {
   for (TextView line : lines) {
     bool begins_word = true;
     for (char32_t c : line) {
-      if (is_white(c)) {
+      if (is_whitespace(c)) {
         begins_word = true;
-      } else if (c && (c < 0x80 || UNSEEN.find(c) == NOT_FOUND)) {
+      } else if (c && (c < 0x80 || ZERO_WIDTH.find(c) == NOT_FOUND)) {
         if (begins_word && count) add(' ');
         add(c);
         begins_word = false;
@@ -70,21 +70,21 @@ inline string shortened(const vector<TextView>& lines) {
   return preview;
 }
 
-inline string preview_of(const Header& part, Bytes charset, bool is_html) {
+inline string build_preview(const Header& part, Bytes charset, bool is_html) {
   string encoding = split_value(part, TRANSFER_ENCODING).kind;
   Text text;
   vector<TextView> kept;
   for (size_t kib : {is_html ? 8 : 2, is_html ? 64 : 16}) {
-    string content = transfer_decoded(part.body.substr(0, kib * 1024), encoding);
+    string content = decode_transfer(part.body.substr(0, kib * 1024), encoding);
     require(!is_html || !charset.empty() || !Cursor{content}.skip_past("charset="));
     kept.clear();
-    text = guessed(content, charset);
-    if (is_html) text = lines_of_html(text);
+    text = decode_text(content, charset);
+    if (is_html) text = html_to_text(text);
     if (keep_unquoted(text, kept) || kib * 1024 >= part.body.size()) break;
   }
-  if (!kept.empty()) return shortened(kept);
+  if (!kept.empty()) return shorten(kept);
   std::replace(text.begin(), text.end(), U'>', U' ');  // The text is only a quote.
-  return shortened({text});
+  return shorten({text});
 }
 
 }  // namespace mime

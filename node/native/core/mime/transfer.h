@@ -55,7 +55,7 @@ inline string from_base64(Bytes content) {
   return plain;
 }
 
-inline string transfer_decoded(Bytes content, Bytes encoding) {
+inline string decode_transfer(Bytes content, Bytes encoding) {
   if (encoding == "base64") return from_base64(content);
   return encoding == "quoted-printable" ? from_quoted_printable(content) : string(content);
 }
