@@ -1,8 +1,9 @@
-"""A cluster in one process, one thread and one seed: faked clock, network and disks around the code
-that runs in production (Host, Store). Same seed, same history, in any process.
+"""A deterministic cluster in one process and thread, driven by one random seed.
 
-A world is a heap of things to come. Nodes run Host over a SimDisk; the state machine keeps, per
-account, the list of values appended to it, so that loss, doubling and disorder all show.
+A fake clock, network and disks surround the production Raft host and store, so the same seed gives
+the same history in any process. A world is a priority queue of future events. Its state machine
+keeps the list of values appended to each account, so that loss, duplication and reordering are all
+visible.
 """
 
 from __future__ import annotations
@@ -45,22 +46,23 @@ from mailraft.node.consensus.messages import (
 )
 from mailraft.node.consensus.settings import Settings
 
-# What says that a term was adopted: after any of these a power cut must not lower it.
+# These messages reveal that a term was adopted, so a later power failure must not lower the term.
 _REVEALING = frozenset({"append_reply", "confirm_reply"})
-# A node that lost its power says nothing: its peers' streams break when keepalive gives up.
+# A node that loses power sends no reset, so its peers' streams break only when keepalive expires.
 KEEPALIVE_S = 1.0
 RECONNECT_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """Chances and times of one message; a partition is a set of directed pairs that are cut."""
+    """The delay range and the probabilities of loss, duplication and long delay of a message."""
 
     delay_min_s: float = 0.001
     delay_max_s: float = 0.01
     drop: float = 0.0
     duplicate: float = 0.0
-    slow: float = 0.0  # chance of a delay up to slow_s, so also of reordering
+    # The probability of an extra delay of up to `slow_s`, which also reorders messages.
+    slow: float = 0.0
     slow_s: float = 1.0
 
 
@@ -73,17 +75,18 @@ class SimNode:
     durable: int = 0
     flushing: bool = False
     flush_wanted: int = 0
-    life: int = 0  # rises at each crash: what belongs to an earlier life is void
+    # Increases at each crash and start, which invalidates the events of earlier runs.
+    life: int = 0
     step_due: bool = False
-    wakes_s: float = math.inf  # when a turn comes that was asked for before the next tick
-    stopped: bool = False  # SIGSTOP: nothing runs, messages pile up
-    stopped_s: float = 0.0  # since when, by its clock
+    wakes_s: float = math.inf  # The time of a step that was scheduled before the next tick.
+    stopped: bool = False  # As after SIGSTOP: nothing runs, and messages accumulate.
+    stopped_s: float = 0.0  # The time of the pause, on the node's own clock.
     clock_rate: float = 1.0
     clock_ahead_s: float = 0.0
 
 
 class Clients(Protocol):
-    """Who hears of outcomes and of applied entries."""
+    """The callbacks through which simulated clients learn of outcomes and applied entries."""
 
     def outcome(self, node: SimNode, outcome: Outcome) -> None: ...
 
@@ -93,8 +96,10 @@ class Clients(Protocol):
 
 
 class World:
-    """Nodes 1..n, each with a replica of groups 1..m, and `spares` whose replicas are no members
-    yet. `after` and `run` are its clock.
+    """A simulated cluster in which each of `nodes` nodes has a replica of each of `groups` groups.
+
+    The `spares` additional nodes have replicas that are not members yet. `after` schedules an
+    event, and `run` advances the simulated clock.
     """
 
     def __init__(
@@ -114,10 +119,11 @@ class World:
         self.network = network or Network()
         self.settings = settings or Settings()
         self.flush_s = flush_s
-        self.apply_s = apply_s  # what an entry takes; None: all that is committed, at once
+        # The time to apply one entry. None applies all committed entries immediately.
+        self.apply_s = apply_s
         self.now = 0.0
         self.log: list[str] = []
-        self.trace = False  # every message into the log
+        self.trace = False  # If set, every message is written to the log.
         self.watch = Watch()
         self.snapshots = Snapshots(self)
         self.clients: Clients | None = None
@@ -127,8 +133,9 @@ class World:
         self._order = 0
         self._sessions: dict[tuple[int, int], int] = {}
         self._linked: set[tuple[int, int]] = set()
-        self._broken: set[tuple[int, int]] = set()  # to be opened again at once
-        self._unnoticed: set[int] = set()  # dead, and nobody knows
+        # The links whose streams broke and will reopen shortly.
+        self._broken: set[tuple[int, int]] = set()
+        self._unnoticed: set[int] = set()  # The crashed nodes whose peers have not noticed yet.
         self.groups = range(1, groups + 1)
         birth = Configuration(1, tuple(replica_id(number, 1) for number in range(1, nodes + 1)))
         alone = Configuration(0, ())
@@ -158,7 +165,10 @@ class World:
         self.now = until
 
     def run_until(self, condition: Callable[[], bool], within_s: float, why: str) -> None:
-        """Raises PropertyError("progress ...") when the condition does not come true in time."""
+        """Run until `condition` is true.
+
+        Raises PropertyError if that takes longer than `within_s`.
+        """
         until = self.now + within_s
         while not condition():
             if not self._coming or self._coming[0][0] > until:
@@ -190,9 +200,10 @@ class World:
         self._tick(number, node.life)
 
     def crash(self, number: int, *, unnoticed: bool = False) -> None:
-        """Kill -9 and power loss in one: only what was flushed stays, and what the kernel wrote.
+        """Crash a node with a power failure, keeping its flushed data and a random unflushed
+        prefix.
 
-        `unnoticed`: its peers' streams stay open, as if no kernel were there to reset them.
+        With `unnoticed`, the streams of its peers stay open, because no kernel resets them.
         """
         node = self.nodes[number]
         if node.host is None:
@@ -219,7 +230,7 @@ class World:
             self._relink()
 
     def stop(self, number: int) -> None:
-        """SIGSTOP: the node does nothing, and does not know it."""
+        """Pause a node as SIGSTOP would, without the node being aware of it."""
         if self.nodes[number].host is not None and not self.nodes[number].stopped:
             self.nodes[number].stopped = True
             self.nodes[number].stopped_s = self._clock(self.nodes[number])
@@ -229,19 +240,20 @@ class World:
         node = self.nodes[number]
         if node.host is not None and node.stopped:
             node.stopped = False
-            self.note(f"n{number} goes on")
+            self.note(f"n{number} resumes")
             node.host.held_up(self._clock(node), self._clock(node) - node.stopped_s)
             self._tick(number, node.life)
 
     def transfer(self, group: int, target: int) -> None:
         leader = self.leader(group)
         if leader is not None and leader != target:
-            self.note(f"n{leader} is asked to hand group {group} to n{target}")
+            self.note(f"n{leader} is asked to transfer group {group} to n{target}")
             self.give(leader, Transfer(group, replica_id(target, 1)))
 
     def change_members(self, group: int, draw: float) -> None:
-        """Ask the leader for one change: a spare becomes a learner, a learner a voter, or a voter
-        goes. Which one is drawn from `draw`, in [0, 1).
+        """Ask a group's leader to add a learner, promote a learner or remove a voter.
+
+        `draw`, a number in [0, 1), selects one of the possible changes.
         """
         leader = self.leader(group)
         if leader is None:
@@ -268,7 +280,9 @@ class World:
         self.give(leader, wanted)
 
     def members(self, group: int) -> list[int]:
-        """Node numbers of voters and learners, as the leader has it; all nodes without one."""
+        """Return the node numbers of a group's members according to its leader, or all if it has
+        none.
+        """
         leader = self.leader(group)
         if leader is None:
             return sorted(self.nodes)
@@ -281,7 +295,7 @@ class World:
     # ---- links -----------------------------------------------------------------------------------
 
     def partition(self, *sides: set[int]) -> None:
-        """Nodes of different sides hear nothing of each other."""
+        """Partition the network, so that nodes on different sides cannot reach each other."""
         side_of = {number: i for i, side in enumerate(sides) for number in side}
         self.cut_links(
             {(a, b) for a in self.nodes for b in self.nodes if side_of.get(a) != side_of.get(b)}
@@ -295,7 +309,7 @@ class World:
         self._relink()
 
     def break_streams(self, number: int) -> None:
-        """All streams to a node that lives break, and are opened again."""
+        """Break all streams to a running node, and reopen them shortly afterwards."""
         self.note(f"streams to n{number} break")
         streams = {(other, number) for other in self.nodes}
         self._broken |= streams
@@ -308,7 +322,7 @@ class World:
         self.after(RECONNECT_S, reconnect)
 
     def _relink(self) -> None:
-        """Tell hosts which streams are up; a stream that comes back has a new session."""
+        """Notify the hosts of streams that opened or broke. A reopened stream has a new session."""
         for a in self.nodes:
             for b in self.nodes:
                 link = (a, b)
@@ -329,7 +343,7 @@ class World:
         session = self._sessions.get((a, b), 0)
         copies = 2 if self.chance.random() < self.network.duplicate else 1
         life = self.nodes[b].life
-        data = frame.SerializeToString()  # what arrives is a copy, as through a socket
+        data = frame.SerializeToString()  # The receiver gets a copy, as it would through a socket.
         for _ in range(copies):
             if (a, b) in self.cut or self.chance.random() < self.network.drop:
                 continue
@@ -354,7 +368,7 @@ class World:
             frame = raft_pb2.ExchangeRequest.FromString(data)
             self.give(b, Received(a, session, frame))
 
-    # ---- turns -----------------------------------------------------------------------------------
+    # ---- steps -----------------------------------------------------------------------------------
 
     def _tick(self, number: int, life: int) -> None:
         node = self.nodes[number]
@@ -364,7 +378,7 @@ class World:
         self.after(self.settings.tick_s, lambda: self._tick(number, life))
 
     def give(self, number: int, event: Event) -> None:
-        """Put an event into a node's inbox; a dead node hears nothing."""
+        """Add an event to a node's inbox, unless the node is down."""
         node = self.nodes[number]
         if node.host is None:
             return
@@ -429,7 +443,8 @@ class World:
             node.flushing, node.durable = False, covers
             if node.stopped:
                 return
-            is_idle = not node.inbox and covers == node.flush_wanted  # as the runtime decides
+            # This mirrors the decision of the real runtime.
+            is_idle = not node.inbox and covers == node.flush_wanted
             frames = node.host.flushed(self._clock(node), covers) if is_idle else None
             if frames is None:
                 self._step(node)
@@ -439,8 +454,9 @@ class World:
         self.after(self.chance.uniform(*self.flush_s), done)
 
     def _apply_later(self, node: SimNode, committed: Committed) -> None:
-        """One entry at a time; consensus has its turns in between, and may install a snapshot that
-        holds the rest.
+        """Apply committed entries one at a time, with Raft steps in between.
+
+        One of those steps may install a snapshot that covers the remaining entries.
         """
         assert self.apply_s is not None
         group, entries, life = committed.group, deque(committed.entries), node.life
@@ -463,7 +479,7 @@ class World:
         self.after(self.chance.uniform(*self.apply_s), apply_one)
 
     def _apply(self, node: SimNode, group: int, entry: Entry) -> None:
-        """The state machine: a value is appended to its account once, whoever retries it."""
+        """Apply an entry: append its value to its account once, however often it is retried."""
         self.watch.applies(group, entry)
         effects: tuple[Put, ...] = ()
         first_index = entry.index
@@ -483,7 +499,7 @@ class World:
         if self.clients is not None:
             self.clients.applied(node, group, entry, first_index)
 
-    # ---- what is watched all the time ------------------------------------------------------------
+    # ---- continuous safety checks ----------------------------------------------------------------
 
     def leader(self, group: int) -> int | None:
         leading = [

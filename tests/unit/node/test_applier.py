@@ -1,4 +1,4 @@
-"""What is committed is applied beside everything else that a node does."""
+"""Applying committed entries does not block the other work of a node."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mailraft.node.replica.commands import messages_in
 from mailraft.node.runtime import applier
 from three_nodes import all_up, until
 
-INLINE_MESSAGES_MAX = 200  # so that one append is a large command
+INLINE_MESSAGES_MAX = 200  # This lower limit makes a single append a large command.
 MAIL = b"Subject: one\r\n\r\n1\r\n"
 
 
@@ -28,7 +28,7 @@ MAIL = b"Subject: one\r\n\r\n1\r\n"
 async def test_a_busy_leader_stays(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calls: int, messages: int, apply_s: float
 ) -> None:
-    """Its heartbeats go out while it applies for far longer than an election timeout."""
+    """A leader keeps sending heartbeats while it applies for longer than an election timeout."""
     monkeypatch.setattr(applier, "INLINE_MESSAGES_MAX", INLINE_MESSAGES_MAX)
     apply = MailStateMachine.apply
 

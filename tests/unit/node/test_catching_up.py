@@ -1,4 +1,4 @@
-"""A node that starts asks the others for the newest map before it serves anything."""
+"""A starting node fetches the newest cluster map from its peers before it serves anything."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from meta_driver import REMOVED, first_map
 
 
 class Peer(cluster_pb2_grpc.ClusterServiceServicer):
-    """Another node, with a map of its own."""
+    """A fake peer node that serves a fixed cluster map."""
 
     def __init__(self, told: cluster_pb2.ClusterMap) -> None:
         self.told = told
@@ -35,7 +35,7 @@ class Peer(cluster_pb2_grpc.ClusterServiceServicer):
 
 @asynccontextmanager
 async def serving(told: cluster_pb2.ClusterMap) -> AsyncIterator[str]:
-    """Its address."""
+    """Run a fake peer that serves the given cluster map, and yield its address."""
     server = grpc.aio.server()
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(
         Peer(told),  # type: ignore[abstract]  # nobody calls anything else
@@ -50,7 +50,7 @@ async def serving(told: cluster_pb2.ClusterMap) -> AsyncIterator[str]:
 
 
 def copy_of(cluster_map: cluster_pb2.ClusterMap, epoch: int) -> cluster_pb2.ClusterMap:
-    """The same, at another epoch."""
+    """Return a copy of a cluster map with another epoch."""
     told = cluster_pb2.ClusterMap()
     told.CopyFrom(cluster_map)
     told.epoch = epoch
@@ -58,15 +58,15 @@ def copy_of(cluster_map: cluster_pb2.ClusterMap, epoch: int) -> cluster_pb2.Clus
 
 
 async def caught_up(maps: ClusterMaps) -> list[TooOldError | None]:
-    """Have node 1 ask; what it ended with, if it did."""
+    """Let node 1 fetch the cluster map, and return the results of its `ended` callbacks."""
     ended: list[TooOldError | None] = []
     follower = MapFollower(maps, Insecure(), now_s=time.monotonic, ended=ended.append)
     await follower.catch_up()
     return ended
 
 
-async def test_the_newest_map_of_all_that_answer_is_taken() -> None:
-    """Who does not answer keeps nobody waiting."""
+async def test_the_newest_map_of_all_responding_peers_is_installed() -> None:
+    """The newest map wins, and a peer that is down or never responds does not block startup."""
     first = first_map(count=4)
     async with serving(copy_of(first, 7)) as one, serving(copy_of(first, 9)) as other:
         for node, address in zip(first.nodes[1:], (one, other, "127.0.0.1:1"), strict=True):
@@ -78,8 +78,8 @@ async def test_the_newest_map_of_all_that_answer_is_taken() -> None:
         assert time.monotonic() - began_s < 3 * CATCH_UP_S
 
 
-async def test_a_node_that_was_given_up_meanwhile_does_not_begin() -> None:
-    """It has left the cluster: nothing of its folder is served."""
+async def test_a_node_that_was_removed_while_down_does_not_start() -> None:
+    """A node that learns that it has left the cluster ends without serving its data."""
     first = first_map(count=2)
     newer = copy_of(first, 8)
     newer.nodes[0].state = REMOVED
@@ -88,8 +88,8 @@ async def test_a_node_that_was_given_up_meanwhile_does_not_begin() -> None:
         assert await caught_up(ClusterMaps(first, 1)) == [None]
 
 
-async def test_alone_it_begins_with_what_it_has() -> None:
-    """As when all nodes are started at once."""
+async def test_without_reachable_peers_a_node_starts_with_its_own_map() -> None:
+    """A node keeps its own map if no peer responds, as when all nodes start at once."""
     first = first_map(count=2)
     first.nodes[1].address = "127.0.0.1:1"
     maps = ClusterMaps(first, 1)
@@ -97,8 +97,8 @@ async def test_alone_it_begins_with_what_it_has() -> None:
     assert maps.epoch == first.epoch
 
 
-async def test_a_process_of_such_a_node_ends_in_good_order(tmp_path: Path) -> None:
-    """It opens no folder and no port, and its end is no error."""
+async def test_the_process_of_a_removed_node_exits_cleanly(tmp_path: Path) -> None:
+    """A removed node opens neither its data directory nor its port, and reports no error."""
     first = first_map(count=2)
     newer = copy_of(first, 8)
     newer.nodes[0].state = REMOVED
@@ -112,6 +112,6 @@ async def test_a_process_of_such_a_node_ends_in_good_order(tmp_path: Path) -> No
         )
         member = Member(options, ClusterMaps(first, 1))
         await member.start()
-        await member.failed  # without an error
+        await member.failed  # This completes without an error.
         await member.stop(0.1)
     assert not (tmp_path / "data").exists()

@@ -1,5 +1,6 @@
-"""A shard that lost its majority goes on with the furthest copy, wherever it lies, and no copy is
-deleted before an operator says so.
+"""A shard that lost its majority recovers from its most advanced copy, wherever that is stored.
+
+No copy is deleted until an operator requests it.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ THREE = Configuration(1, VOTERS)
 
 
 class View:
-    """What the node knows of its cluster: one shard of three voters."""
+    """A fake cluster view with one shard of three voters."""
 
     cluster_id, node, epoch, feature_level = CLUSTER, 1, 5, 2
 
@@ -72,14 +73,14 @@ class View:
         return False
 
     def adopted(self) -> None:
-        """This map stays."""
+        """Do nothing, because this cluster map never changes."""
 
 
 class Nobody:
-    """Peers that are gone."""
+    """A fake digest exchange for a node whose peers are all gone."""
 
     async def turn(self) -> None:
-        """Nothing new."""
+        """Do nothing, because no peer responds."""
 
     def others_serving(self, _: GroupId) -> frozenset[int]:
         return frozenset()
@@ -89,7 +90,7 @@ class Nobody:
 
 
 class Node:
-    """What a node has that concerns copies, on one folder."""
+    """The components of a node that deal with copies, on one data directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -107,27 +108,27 @@ class Node:
         self.repairs = Repairs(folder, view, self.runtime, self.hosting, nobody, self.copies, files)
 
     def mails(self) -> int:
-        """How many of alice's can be listed."""
+        """Return the number of alice's messages that can be listed."""
         account = account_at(cast("Any", self._shard()), "alice")
         assert account is not None
         return len(account.messages)
 
     def bodies(self) -> int:
-        """How many of them have their bytes."""
+        """Return the number of message bodies that are stored."""
         return sum(1 for _ in self.store.bodies(GROUP))
 
     def _shard(self) -> object:
         return type("Shard", (), {"view": self.store.view(GROUP)})
 
     async def surveyed(self) -> pb.SurveyResponse:
-        """Once all copies are read."""
+        """Return the node's survey once all its copies have been read."""
         while True:
             told = await self.service.surveyed()
             if not any(each.pending for each in told.unread):
                 return told
 
     async def planned(self) -> planning.Lost:
-        """What `unsafe recover` would do with the shard, were this node all that is left."""
+        """Return what `unsafe recover` would plan for the shard if only this node were left."""
         shard = cluster_pb2.Shard(id=GROUP, configuration_version=1)
         for each in VOTERS:
             shard.replicas.add(replica_id=each, node_id=each >> 32, role=1)
@@ -136,7 +137,7 @@ class Node:
         return next(each for each in made.lost if each.group == GROUP)
 
     async def force(self, chosen: pb.SurveyedReplica | None) -> pb.ForceResponse:
-        """As the command asks for it. Raises MailraftError."""
+        """Force the chosen copy as the command line does. Raises MailraftError."""
         assert chosen is not None
         return await self.service.forced(
             pb.ForceRequest(
@@ -152,7 +153,7 @@ class Node:
 
 @asynccontextmanager
 async def running(folder: Path) -> AsyncIterator[Node]:
-    """Start it, or start it again."""
+    """Start or restart a node on a data directory, and stop it on exit."""
     node = Node(folder)
     turning = asyncio.create_task(node.runtime.run(lambda *_: None, lambda _: None))
     try:
@@ -167,13 +168,13 @@ async def running(folder: Path) -> AsyncIterator[Node]:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody was ever heard here."""
+    """Make the recovery service treat every leader as silent."""
     monkeypatch.setattr(recovery, "HEARD_LATELY_S", 0.0)
 
 
 @pytest.fixture
 def entries(tmp_path: Path) -> list[Entry]:
-    """Of a shard with 20 mails."""
+    """Return the log entries of a shard with 20 messages."""
     shard = BackedUpShard(tmp_path / "donor")
     shard.create("alice")
     for number in range(MAILS):
@@ -183,7 +184,7 @@ def entries(tmp_path: Path) -> list[Entry]:
 
 
 def fill(store: Store, entries: list[Entry], applied: int | None = None) -> None:
-    """As consensus does; applied: only so many of them are."""
+    """Append entries to a store, and apply all of them or only the first `applied`."""
     machine = MailStateMachine()
     for number, each in enumerate(entries):
         store.write([AppendEntries(GROUP, (each,))])
@@ -193,7 +194,7 @@ def fill(store: Store, entries: list[Entry], applied: int | None = None) -> None
 
 
 def damage(store: Store, number: int) -> None:
-    """Flip a bit in the body of a mail."""
+    """Flip a bit in the body of one message."""
     key, packed = list(store.bodies(GROUP))[number]
     batch = store._backend.batch()
     batch.put(keys.BODY, key, packed[:-1] + bytes((packed[-1] ^ 1,)))
@@ -202,8 +203,9 @@ def damage(store: Store, number: int) -> None:
 
 @pytest.fixture
 def half_refilled(tmp_path: Path, entries: list[Entry]) -> Path:
-    """One body was damaged; what there was is aside, and 5 mails were fetched again when the other
-    nodes were lost.
+    """Return the data directory of a node whose repair was interrupted by the loss of its peers.
+
+    One body was damaged, the old store is in quarantine, and 5 messages have been restored.
     """
     folder = tmp_path / "n1"
     store = Store.open(folder, cluster_id=CLUSTER, node=1)
@@ -219,16 +221,18 @@ def half_refilled(tmp_path: Path, entries: list[Entry]) -> Path:
 
 
 async def looked_after(node: Node) -> None:
-    """Until the repair that is under way ends."""
+    """Run repair rounds until the repair in progress has finished."""
     async with asyncio.timeout(30):
         while node.repairs.kept:
             await node.repairs.turn()
             await asyncio.sleep(0.05)
 
 
-async def test_the_whole_copy_in_the_quarantine_goes_on(half_refilled: Path) -> None:
-    """Not the replica that was being filled again. All mail is back but for the one body that was
-    damaged, which is told; and neither copy is deleted, not after a restart either.
+async def test_the_complete_copy_in_quarantine_is_recovered(half_refilled: Path) -> None:
+    """Recovery prefers the complete quarantined copy to the partly rebuilt replica.
+
+    All messages are restored except the one damaged body, which is reported. Neither copy is
+    deleted, even after a restart.
     """
     async with running(half_refilled) as node:
         lost = await node.planned()
@@ -249,7 +253,7 @@ async def test_the_whole_copy_in_the_quarantine_goes_on(half_refilled: Path) -> 
         await until(lambda: node.replicas[GROUP].leadership.leading)
         await looked_after(node)
         assert node.mails() == MAILS
-        assert quarantine.kept(half_refilled) is None  # room for a repair to come
+        assert quarantine.kept(half_refilled) is None  # The quarantine is free for a future repair.
         there = {each.name: each for each in quarantine.aside(half_refilled)}
         assert len(there) == len(node.copies.held) == 2
         reaches = [each.last_index for each in (await node.surveyed()).copies]
@@ -259,20 +263,21 @@ async def test_the_whole_copy_in_the_quarantine_goes_on(half_refilled: Path) -> 
 
 
 def flip_state(store: Store, database: Path) -> None:
-    """A bit in the table that a copy of the store has of alice's rows."""
+    """Flip a bit in the table file that holds alice's rows in a copy of the store."""
     files = cast("Any", store)._backend._db.live_files()
     [name] = [each["name"].strip("/") for each in files if b"alice" in each["start_key"]]
     data = bytearray((database / name).read_bytes())
     data[len(data) // 4] ^= 1
-    (database / name).unlink()  # it is a link to that of the live store
+    (database / name).unlink()  # The file is a hard link to that of the live store.
     (database / name).write_bytes(data)
 
 
 async def test_a_copy_that_cannot_be_read_changes_nothing(
     tmp_path: Path, entries: list[Entry]
 ) -> None:
-    """The error names the cause, the replica has what it had, and goes on if that is chosen. A
-    store that does not even open is named with the reason.
+    """Forcing an unreadable copy fails with the cause, and the live replica can still be forced.
+
+    A store that cannot even be opened is listed with the reason.
     """
     folder = tmp_path / "n1"
     store = Store.open(folder, cluster_id=CLUSTER, node=1)
@@ -298,7 +303,8 @@ async def test_a_copy_that_cannot_be_read_changes_nothing(
         [live] = [each for each in lost.copies if not each.copy]
         [damaged] = [each for each in lost.copies if each.copy]
         before = node.store.reach(GROUP)
-        damaged.last_index, damaged.last_term = MAILS + 2, 1  # as if only later rows were damaged
+        # Pretend that only later rows are damaged.
+        damaged.last_index, damaged.last_term = MAILS + 2, 1
         with pytest.raises(errors.DataLossError, match=r"nothing has changed: .*Corruption"):
             await node.force(damaged)
         assert node.store.reach(GROUP) == before
@@ -308,8 +314,8 @@ async def test_a_copy_that_cannot_be_read_changes_nothing(
         assert node.mails() == REFILLED
 
 
-async def test_a_replica_that_was_set_aside_goes_on(tmp_path: Path, entries: list[Entry]) -> None:
-    """In the live store: with all that was applied, and the log behind it. What it was stays."""
+async def test_a_quarantined_replica_can_be_recovered(tmp_path: Path, entries: list[Entry]) -> None:
+    """A quarantined replica is recovered with its state and its later log, and a copy is kept."""
     folder = tmp_path / "n1"
     store = Store.open(folder, cluster_id=CLUSTER, node=1)
     store.create_group(GROUP, VOTERS[0], THREE)
@@ -330,11 +336,12 @@ async def test_a_replica_that_was_set_aside_goes_on(tmp_path: Path, entries: lis
         assert not node.store.is_set_aside(GROUP)
 
 
-async def test_a_store_that_was_moved_aside_whole_goes_on(
+async def test_a_wholly_quarantined_store_can_be_recovered(
     tmp_path: Path, entries: list[Entry]
 ) -> None:
-    """All of a node was given up for a damaged file, and the map has the shard elsewhere by now:
-    no replica of it is here, and the copy goes on all the same. It is not changed by that.
+    """A shard is recovered from a quarantined store even if the node has no replica of it.
+
+    The recovery does not modify the quarantined store.
     """
     folder = tmp_path / "n1"
     store = Store.open(folder, cluster_id=CLUSTER, node=1)
@@ -357,10 +364,8 @@ async def test_a_store_that_was_moved_aside_whole_goes_on(
     assert {path.name: path.read_bytes() for path in database.iterdir()} == before
 
 
-async def test_what_was_damaged_again_keeps_what_was_aside_before(half_refilled: Path) -> None:
-    """A replica that is set aside while it is filled again has less than the quarantine: that stays
-    until the replica is whole.
-    """
+async def test_a_second_damage_keeps_the_earlier_quarantine(half_refilled: Path) -> None:
+    """The quarantined store is kept if the replica is damaged again while it is being rebuilt."""
     async with running(half_refilled) as node:
         await node.repairs.turn()
         node.store.set_aside(GROUP)
@@ -371,11 +376,12 @@ async def test_what_was_damaged_again_keeps_what_was_aside_before(half_refilled:
 
 @pytest.mark.parametrize("served", [False, True])
 @pytest.mark.parametrize("forced", [False, True])
-async def test_a_replica_that_is_no_member_any_more(
+async def test_a_former_member_is_removed_only_when_that_is_safe(
     half_refilled: Path, *, served: bool, forced: bool
 ) -> None:
-    """It goes once a majority of the members serves. Where the shard was forced elsewhere, what it
-    has stays aside: once, for all that go.
+    """A former member is removed once a majority of the members is serving.
+
+    If the shard was forced elsewhere, the replica is removed after one copy of the store is kept.
     """
 
     class Elsewhere(View):

@@ -1,4 +1,4 @@
-"""A replica whose state differs from that of its peers is found within seconds, and steps aside."""
+"""A replica whose state differs from that of its peers is detected quickly and quarantined."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from mailraft.wire.credentials import Insecure, open_channel
 from three_nodes import SHARD, Nodes, all_up, break_apply, deliver, until
 
 A, B = bytes(15) + b"a", bytes(15) + b"b"
-# Two turns are enough where nobody else wants the machine.
+# Two rounds are enough on an idle machine.
 FOUND_S = 8 * digest_exchange.COMPARE_S
 
 # ---- compare -------------------------------------------------------------------------------------
 
 
 def test_three_that_agree() -> None:
-    """They are compared at the highest index that all three tell of."""
+    """Replicas are compared at the highest index for which all of them report a digest."""
     told = {1: [(32, A), (40, B)], 2: [(32, A), (41, B)], 3: [(32, A), (40, B)]}
     verdict = compare(told, voters=(1, 2, 3))
     assert verdict is not None
@@ -46,15 +46,15 @@ def test_three_that_agree() -> None:
 
 
 def test_a_majority_is_right_whoever_leads() -> None:
-    """The leader is no judge: two against it are right."""
+    """A majority determines the correct state, even if the leader disagrees."""
     verdict = compare({1: [(7, B)], 2: [(7, A)], 3: [(7, A)]}, voters=(1, 2, 3), leader=1)
     assert verdict is not None
     assert verdict.differing == {1}
     assert verdict.certain
 
 
-def test_of_two_the_one_that_differs_from_the_leader() -> None:
-    """It is named, but not for certain."""
+def test_of_two_replicas_the_one_that_differs_from_the_leader_is_reported() -> None:
+    """Without a majority, the replica that differs from the leader is reported as uncertain."""
     verdict = compare({1: [(7, B)], 2: [(7, A)]}, voters=(1, 2, 3), leader=2)
     assert verdict is not None
     assert verdict.differing == {1}
@@ -62,15 +62,15 @@ def test_of_two_the_one_that_differs_from_the_leader() -> None:
 
 
 def test_without_majority_and_leader_all_differ() -> None:
-    """Nobody can tell who is right."""
+    """Without a majority or the leader, all compared replicas are reported as differing."""
     verdict = compare({1: [(7, B)], 3: [(7, A)]}, voters=(1, 2, 3), leader=2)
     assert verdict is not None
     assert verdict.differing == {1, 3}
     assert not verdict.certain
 
 
-def test_learners_have_no_say() -> None:
-    """Two learners that agree are no majority against a voter."""
+def test_learners_do_not_count_towards_a_majority() -> None:
+    """Two learners that agree do not outvote a voter."""
     told = {1: [(7, A)], 4: [(7, B)], 5: [(7, B)]}
     verdict = compare(told, voters=(1, 2, 3), leader=1)
     assert verdict is not None
@@ -79,7 +79,7 @@ def test_learners_have_no_say() -> None:
 
 
 def test_nothing_to_compare() -> None:
-    """No index that two tell of: no verdict, and no false alarm."""
+    """If no two replicas report the same index, there is no result and no false alarm."""
     assert compare({1: [(7, A)], 2: [(8, B)]}, voters=(1, 2)) is None
     assert compare({}, voters=(1, 2)) is None
 
@@ -89,31 +89,31 @@ def test_nothing_to_compare() -> None:
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """All three are up, and one leads."""
+    """Yield a running cluster of three nodes with an elected leader."""
     async with all_up(tmp_path) as found:
         yield found
 
 
 @pytest.fixture
 def unrepaired(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What steps aside stays there, to be looked at."""
+    """Postpone repairs, so that a test can inspect a quarantined replica."""
     monkeypatch.setattr(repair, "LOOK_S", 3600.0)
 
 
 def differing(nodes: Nodes, number: int) -> set[int]:
-    """Nodes whose replica is known, at this node, to differ."""
+    """Return the nodes whose replicas node `number` knows to differ."""
     return {replica >> 32 for replica in nodes.running[number].digest_exchange.differing(SHARD)}
 
 
 def diverged_metric(nodes: Nodes, number: int) -> float | None:
-    """As Prometheus would see it."""
+    """Return a node's value of the metric that counts diverged replicas."""
     return nodes.registries[number].get_sample_value(
         "mailraft_shard_diverged_replicas", {"shard": str(SHARD)}
     )
 
 
 async def status(nodes: Nodes, number: int, whose: int) -> cluster_pb2.ReplicaStatus:
-    """Of the replica on a node, as another node, or itself, tells it over gRPC."""
+    """Return the status of the replica on node `whose`, as node `number` reports it over gRPC."""
     async with open_channel(nodes.map.nodes[number - 1].address, Insecure()) as channel:
         stub = cluster_pb2_grpc.ClusterServiceStub(channel)
         reply = await stub.GetShard(cluster_pb2.GetShardRequest(shard=SHARD), timeout=10)
@@ -122,7 +122,7 @@ async def status(nodes: Nodes, number: int, whose: int) -> cluster_pb2.ReplicaSt
 
 @pytest.mark.timeout(90)
 async def test_equal_replicas_are_compared_under_writes(nodes: Nodes) -> None:
-    """While mail comes in, every node compares at ever higher indexes and finds no difference."""
+    """During deliveries, every node compares at increasing indexes and finds no difference."""
 
     def compared(number: int) -> float:
         value = nodes.registries[number].get_sample_value(
@@ -150,8 +150,9 @@ async def test_equal_replicas_are_compared_under_writes(nodes: Nodes) -> None:
 async def test_a_wrong_byte_is_found_within_seconds(
     nodes: Nodes, whose: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """One replica applies an entry otherwise than the two others. All nodes tell, it steps aside,
-    over a restart too, and the others serve.
+    """All nodes report a replica that applied an entry differently, and it is quarantined.
+
+    The quarantine survives a restart, and the other replicas keep serving.
     """
     async with nodes.client() as mail:
         await mail.create_account("alice")
@@ -177,7 +178,7 @@ async def test_a_wrong_byte_is_found_within_seconds(
         for number in (1, 2, 3):
             seen = await status(nodes, number, broken)
             assert seen.state == cluster_pb2.REPLICA_STATE_CORRUPT
-        await deliver(mail, 1)  # the others go on
+        await deliver(mail, 1)  # The other replicas keep serving.
         await nodes.stop(broken)
         await nodes.start(broken)
         assert next(iter(nodes.running[broken].replicas())).stopped
@@ -185,9 +186,10 @@ async def test_a_wrong_byte_is_found_within_seconds(
 
 @pytest.mark.timeout(90)
 @pytest.mark.parametrize("whose", ["leader", "follower"])
-async def test_a_replica_that_differs_is_fetched_again(nodes: Nodes, whose: str) -> None:
-    """It steps aside, begins again empty, and in the end holds what its peers hold and votes; what
-    it had is kept until then, and not longer.
+async def test_a_diverged_replica_is_rebuilt(nodes: Nodes, whose: str) -> None:
+    """A diverged replica is quarantined, rebuilt from its peers and then votes again.
+
+    Its old data is kept until the rebuild is complete, and is then deleted.
     """
     async with nodes.client() as mail:
         await mail.create_account("alice")
@@ -208,16 +210,14 @@ async def test_a_replica_that_differs_is_fetched_again(nodes: Nodes, whose: str)
         await until(lambda: not any(differing(nodes, number) for number in (1, 2, 3)), 2 * FOUND_S)
         other = next(number for number in (1, 2, 3) if number not in {leader, broken})
         await nodes.stop(other)
-        await deliver(mail, 1)  # with its vote
+        await deliver(mail, 1)  # This write needs the rebuilt replica for its quorum.
         assert not (nodes.folder(broken) / quarantine.QUARANTINE_FOLDER).exists()
 
 
 @pytest.mark.timeout(90)
 @pytest.mark.usefixtures("unrepaired")
 async def test_a_flipped_byte_in_a_stopped_node_is_found(nodes: Nodes) -> None:
-    """A row of the state is changed behind the engine's back: found with the first entry that
-    reads it.
-    """
+    """A state row that was modified on disk is detected after the first entry that reads it."""
     async with nodes.client() as mail:
         await mail.create_account("alice")
         await deliver(mail, 3)
@@ -244,8 +244,8 @@ async def test_a_flipped_byte_in_a_stopped_node_is_found(nodes: Nodes) -> None:
 
 
 @pytest.mark.timeout(90)
-async def test_with_two_replicas_nobody_steps_aside(nodes: Nodes) -> None:
-    """That they differ is told; with one of them aside nothing could be written."""
+async def test_with_two_replicas_neither_is_quarantined(nodes: Nodes) -> None:
+    """Two differing replicas are reported but keep serving, because the shard needs both."""
     async with nodes.client() as mail:
         await mail.create_account("alice")
         await until(nodes.alike)
@@ -263,7 +263,7 @@ async def test_with_two_replicas_nobody_steps_aside(nodes: Nodes) -> None:
 
 
 async def test_a_bounded_number_of_digests_is_kept(tmp_path: Path) -> None:
-    """Those of indexes that MARK_EVERY divides, and the newest, which alone survives a restart."""
+    """The store keeps a limited number of digest checkpoints; only the latest digest is durable."""
     only = Nodes(tmp_path)
 
     def open_store() -> Store:

@@ -1,4 +1,4 @@
-"""A node whose disk is full takes no new mail as a leader, takes deletes, and hands over."""
+"""A leader with a full disk rejects new mail, accepts deletions and transfers its leadership."""
 
 from __future__ import annotations
 
@@ -41,15 +41,19 @@ FREE = (
     command_pb2.Command(delete_account=command_pb2.DeleteAccount()),
     command_pb2.Command(drop_upload=command_pb2.DropUpload()),
     command_pb2.Command(modify_keywords=command_pb2.ModifyKeywords(remove=["$seen"])),
-    command_pb2.Command(move_messages=command_pb2.MoveMessages()),  # to the trash
-    command_pb2.Command(update_mailbox=command_pb2.UpdateMailbox()),  # how long mail stays there
+    # A move to the trash is part of deleting.
+    command_pb2.Command(move_messages=command_pb2.MoveMessages()),
+    # This can shorten a mailbox's retention time.
+    command_pb2.Command(update_mailbox=command_pb2.UpdateMailbox()),
     command_pb2.Command(do_chore=command_pb2.DoChore()),
     command_pb2.Command(collect_bodies=command_pb2.CollectBodies()),
 )
 
 
-def test_an_operator_is_told_in_time() -> None:
-    """At a fifth of a small disk, at 16 GiB of a large one; not when nothing is known."""
+def test_an_operator_is_warned_before_the_disk_is_full() -> None:
+    """The warning starts below 20 % or 16 GiB free, whichever is less, but not for unknown
+    sizes.
+    """
     assert nearly_full(DiskUsage(10 * GIB, 2 * GIB - 1))
     assert not nearly_full(DiskUsage(10 * GIB, 2 * GIB))
     assert nearly_full(DiskUsage(4_000 * GIB, 16 * GIB - 1))
@@ -58,7 +62,7 @@ def test_an_operator_is_told_in_time() -> None:
 
 
 def space_of(usage: DiskUsage, *full_peers: int) -> DiskSpace:
-    """Of node 1."""
+    """Return the DiskSpace of node 1 with the given usage and the given full peers."""
     space = DiskSpace(Reserve(), lambda: set(full_peers))
     space.look(usage)
     return space
@@ -68,14 +72,14 @@ def space_of(usage: DiskUsage, *full_peers: int) -> DiskSpace:
     ("total_bytes", "reserve_bytes"), [(GIB, GIB // 10), (20 * GIB, 2 * GIB), (9000 * GIB, 2 * GIB)]
 )
 def test_the_reserve_of_a_large_disk_is_bounded(total_bytes: int, reserve_bytes: int) -> None:
-    """A tenth, or 2 GiB if that is less."""
+    """The reserve is a tenth of the disk, or 2 GiB if that is less."""
     assert not space_of(DiskUsage(total_bytes, reserve_bytes)).full
     assert space_of(DiskUsage(total_bytes, reserve_bytes - 1)).full
 
 
 @pytest.mark.parametrize("command", ADD, ids=lambda each: each.WhichOneof("action"))
-def test_what_adds_mail_is_refused(command: command_pb2.Command) -> None:
-    """With DISK_FULL, which may be tried again; with room it is taken."""
+def test_commands_that_add_data_are_rejected_on_a_full_disk(command: command_pb2.Command) -> None:
+    """A command that adds data gets the retryable error DISK_FULL, but only if the disk is full."""
     space_of(ROOMY).admit(command, VOTERS)
     with pytest.raises(errors.DiskFullError) as refused:
         space_of(FULL).admit(command, VOTERS)
@@ -83,13 +87,13 @@ def test_what_adds_mail_is_refused(command: command_pb2.Command) -> None:
 
 
 @pytest.mark.parametrize("command", FREE, ids=lambda each: each.WhichOneof("action"))
-def test_what_frees_room_is_taken(command: command_pb2.Command) -> None:
-    """However full the disks are."""
+def test_commands_that_free_space_are_always_accepted(command: command_pb2.Command) -> None:
+    """A command that frees space is accepted however full the disks are."""
     space_of(DiskUsage(GIB, 0), 2, 3).admit(command, VOTERS)
 
 
-def test_a_full_disk_has_room_again_well_above_the_reserve() -> None:
-    """It does not switch with every byte."""
+def test_a_full_disk_recovers_only_well_above_the_reserve() -> None:
+    """The full state has hysteresis, so it does not toggle with every byte."""
     space, reserve_bytes = space_of(FULL), Reserve().of(FULL.total_bytes)
     space.look(DiskUsage(FULL.total_bytes, reserve_bytes))
     assert space.full
@@ -99,16 +103,16 @@ def test_a_full_disk_has_room_again_well_above_the_reserve() -> None:
     assert not space.full
 
 
-def test_a_majority_must_have_room() -> None:
-    """One follower with a full disk stops nothing; two of three would run out of their reserve."""
+def test_a_majority_must_have_free_space() -> None:
+    """One follower with a full disk does not block writes, but two of three voters do."""
     space_of(ROOMY, 2).admit(ADD[2], VOTERS)
-    space_of(ROOMY, 7, 8).admit(ADD[2], VOTERS)  # of other shards
+    space_of(ROOMY, 7, 8).admit(ADD[2], VOTERS)  # These nodes host only other shards.
     with pytest.raises(errors.DiskFullError, match="2 of 3"):
         space_of(ROOMY, 2, 3).admit(ADD[2], VOTERS)
 
 
-def test_a_caller_comes_back_soon_where_another_will_lead() -> None:
-    """Else only after a while."""
+def test_the_retry_delay_is_short_if_another_replica_can_take_over() -> None:
+    """DISK_FULL suggests a short retry delay only if another replica can become the leader."""
     waits_ms = []
     for full_peers in ((), (2, 3)):
         with pytest.raises(errors.DiskFullError) as refused:
@@ -120,7 +124,7 @@ def test_a_caller_comes_back_soon_where_another_will_lead() -> None:
 async def test_garbage_is_collected_each_hour_and_at_once_on_a_full_disk(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """All steps that there are; on a full disk for less, and again soon."""
+    """Garbage collection runs all its steps; on a full disk it repeats with a lower threshold."""
     monkeypatch.setattr(disk_space, "COLLECT_EVERY_FULL_S", 0.001)
     space, ratios = space_of(ROOMY), []
 
@@ -137,8 +141,10 @@ async def test_garbage_is_collected_each_hour_and_at_once_on_a_full_disk(
     assert set(ratios[3:]) == {disk_space.GARBAGE_RATIO_FULL}
 
 
-async def test_a_step_that_found_no_room_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A disk that is full ends neither the collecting nor the node."""
+async def test_a_collection_step_that_ran_out_of_space_is_retried(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Running out of space during garbage collection stops neither the collection nor the node."""
     monkeypatch.setattr(disk_space, "COLLECT_EVERY_FULL_S", 0.001)
     tries = []
 
@@ -159,7 +165,7 @@ async def test_a_step_that_found_no_room_is_tried_again(monkeypatch: pytest.Monk
 def test_the_controller_gives_a_full_node_nothing_to_lead(
     full: tuple[int, ...], takers: set[int]
 ) -> None:
-    """Where n1 leads all, others with room get their share."""
+    """When n1 leads every shard, the controller moves leadership only to nodes with free space."""
     cluster = seen()
     voters = {group.id: [each.replica_id for each in group.replicas] for group in cluster.groups}
     for node, report in cluster.reports.items():
@@ -176,14 +182,14 @@ def test_the_controller_gives_a_full_node_nothing_to_lead(
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """All three are up, and one leads."""
+    """Yield a running cluster of three nodes with an elected leader."""
     async with all_up(tmp_path) as found:
         yield found
 
 
 @pytest.fixture
 def fill(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Callable[[int, DiskUsage], None]:
-    """Have a node's disk be like this from now on."""
+    """Return a function that sets the disk usage that a node measures from then on."""
 
     def be(number: int, usage: DiskUsage) -> None:
         monkeypatch.setattr(nodes.store(number)._backend, "usage", lambda: usage)
@@ -192,7 +198,7 @@ def fill(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Callable[[int, DiskUs
 
 
 async def told_full(nodes: Nodes, *numbers: int) -> None:
-    """Every other node has heard of these that their disks are full."""
+    """Wait until every node knows that exactly the given nodes have full disks."""
     hosts = {number: node._runtime.host for number, node in nodes.running.items()}
     await until(
         lambda: all(
@@ -202,11 +208,12 @@ async def told_full(nodes: Nodes, *numbers: int) -> None:
     )
 
 
-async def test_a_leader_with_a_full_disk_hands_over_and_none_takes_over_that_is_full(
+async def test_a_leader_with_a_full_disk_transfers_only_to_a_node_with_free_space(
     nodes: Nodes, fill: Callable[[int, DiskUsage], None]
 ) -> None:
-    """Within 3 s to the one that has room; once all are full nobody does, and leadership rests.
-    New mail is refused then, deletes are taken, and with room again all is.
+    """Leadership moves to the node with free space, and stays in place once all disks are full.
+
+    New mail is then rejected and deletions are accepted, until space is available again.
     """
     async with nodes.client() as mail:
         await mail.create_account("alice")
@@ -232,7 +239,7 @@ async def test_a_leader_with_a_full_disk_hands_over_and_none_takes_over_that_is_
 
 
 async def led_by(nodes: Nodes, within_s: float) -> set[int]:
-    """Who leads in that time."""
+    """Return the nodes that are the leader at any sample during the next `within_s` seconds."""
     seen, steps = set(), 20
     for _ in range(steps):
         seen.add(nodes.leader)
@@ -241,7 +248,7 @@ async def led_by(nodes: Nodes, within_s: float) -> set[int]:
 
 
 async def refused_but_for_deletes(mail: AsyncClient, message_id: str) -> None:
-    """New mail is, and the message goes."""
+    """Assert that a delivery is rejected, and that the given message can still be expunged."""
     with pytest.raises(errors.DiskFullError):
         await mail.deliver(b"Subject: 4\r\n\r\n", to=["alice"])
     await mail.expunge_messages("alice", [message_id])

@@ -1,4 +1,4 @@
-"""The thread that flushes."""
+"""Tests of the thread that flushes the store."""
 
 import asyncio
 import itertools
@@ -11,7 +11,7 @@ from mailraft.node.runtime.disk_thread import DiskThread
 
 
 async def test_each_flush_has_a_sync_of_its_own():
-    """One that began earlier may lack what was written since. Who leaves disturbs nobody."""
+    """Each flush gets its own sync, and cancelling one flush does not affect the others."""
     go, numbers = threading.Event(), itertools.count(1)
     with closing(DiskThread(lambda: go.wait(30) and next(numbers))) as disk:
         first, gone, third = disk.flush(), disk.flush(), disk.flush()
@@ -21,7 +21,7 @@ async def test_each_flush_has_a_sync_of_its_own():
 
 
 async def test_a_failed_sync_is_raised():
-    """The node ends on it."""
+    """The error of a failed sync is raised to the caller of flush."""
 
     def sync():
         raise OSError("the disk is gone")
@@ -31,7 +31,7 @@ async def test_a_failed_sync_is_raised():
 
 
 async def test_close_waits_for_the_flush():
-    """The store is closed next."""
+    """Closing waits for the pending flush, because the store is closed next."""
     synced = []
     disk = DiskThread(lambda: synced.append(threading.Event().wait(0.05)))
     disk.flush()

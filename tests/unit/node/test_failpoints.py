@@ -1,4 +1,4 @@
-"""Failpoints themselves, and processes that die at each of them around compaction and snapshots."""
+"""Tests of failpoints, and of a process killed at each one around compaction and snapshots."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from mailraft.node.engine import keys
 from mailraft.node.engine.store import Store
 from tidy import modules
 
-# A follower that compacts its log at 30 of 40, then goes over to a snapshot of the other folder.
+# This script is a follower that compacts its log at index 30 of 40, and then installs a snapshot
+# from another store.
 RECEIVER = """
 import sys
 from pathlib import Path
@@ -59,7 +60,7 @@ store.drop_retired()
 store.flush()
 print("done")
 """
-# The point to die at, where the log begins afterwards, and what was applied.
+# Each item is the failpoint, and the log base and applied index expected after the crash.
 DEATHS = (
     ("compaction.before", 1, 40),
     ("compaction.after", 30, 40),
@@ -75,14 +76,14 @@ DEATHS = (
 
 @pytest.fixture
 def _disarmed() -> Iterator[None]:
-    """Whatever a test armed is off afterwards."""
+    """Disarm all failpoints after the test."""
     yield
     failpoints.arm("")
 
 
 @pytest.mark.usefixtures("_disarmed")
 def test_a_point_acts_only_when_armed() -> None:
-    """Off by default; each time, or the n-th time only; misspelling one is an error."""
+    """A failpoint is off by default and fires always or on the n-th hit; bad syntax is an error."""
     failpoints.hit("apply.before")
     failpoints.arm("apply.before=error; send.before=error@2")
     with pytest.raises(OSError, match=r"failpoint apply\.before"):
@@ -105,7 +106,7 @@ def test_a_point_acts_only_when_armed() -> None:
 
 
 def test_every_point_is_somewhere() -> None:
-    """Each name stands in the node's code, and no other name does."""
+    """The failpoints in the node's code are exactly those in NAMES."""
     texts = [m.text for m in modules() if m.name.startswith("mailraft.node")]
     used = {name for text in texts for name in re.findall(r'failpoints\.hit\("([^"]+)"\)', text)}
     assert used == set(failpoints.NAMES)
@@ -113,10 +114,10 @@ def test_every_point_is_somewhere() -> None:
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(("point", "base", "applied"), DEATHS, ids=str)
-def test_kill_9_at_any_point_leaves_a_whole_replica(
+def test_kill_9_at_any_point_leaves_an_intact_replica(
     tmp_path: Path, point: str, base: int, applied: int
 ) -> None:
-    """It is as it was, or as the snapshot made it; never in between, and nothing is left over."""
+    """After a crash, a replica has either its old state or the snapshot, and no leftover data."""
     line = [sys.executable, "-c", RECEIVER, str(tmp_path / "a"), str(tmp_path / "b")]
     died = subprocess.run(
         [*line, f"{point}=kill"], capture_output=True, text=True, check=False, timeout=100
@@ -138,8 +139,8 @@ def test_kill_9_at_any_point_leaves_a_whole_replica(
     store.close()
 
 
-def test_a_node_arms_what_its_environment_says() -> None:
-    """MAILRAFT_FAILPOINTS reaches every process that imports the node."""
+def test_the_environment_variable_arms_failpoints() -> None:
+    """MAILRAFT_FAILPOINTS takes effect in every process that imports the node."""
     code = (
         "from mailraft.node.runtime import failpoints\n"
         "failpoints.hit('apply.after'); print('alive')"

@@ -1,4 +1,4 @@
-"""A replica that goes on alone, since most voters of its group are lost for good."""
+"""A replica can be forced to become the only voter after a majority is permanently lost."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ FORCED = forcing.FORCED_VERSION
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """Three nodes with ten messages on each."""
+    """Yield a running cluster of three nodes that each store ten messages."""
     async with all_up(tmp_path, messages=10) as found:
         yield found
 
 
 def asked(nodes: Nodes, number: int) -> Any:
-    """Of a node's recovery service."""
+    """Return a stub for a node's RecoveryService."""
     channel = open_channel(nodes.map.nodes[number - 1].address, Insecure())
     return recovery_service_pb2_grpc.RecoveryServiceStub(channel)
 
 
 async def surveyed(nodes: Nodes, number: int) -> pb.SurveyedReplica:
-    """Its replica of the only shard."""
+    """Return a node's survey of its replica of the only shard."""
     request = pb.SurveyRequest(cluster_id=nodes.map.cluster_id)
     [told] = (await asked(nodes, number).Survey(request)).replicas
     assert isinstance(told, pb.SurveyedReplica)
@@ -54,7 +54,7 @@ async def surveyed(nodes: Nodes, number: int) -> pb.SurveyedReplica:
 
 
 async def forced(nodes: Nodes, number: int, told: pb.SurveyedReplica) -> pb.ForceResponse:
-    """Force a replica as it was surveyed. Raises MailraftError."""
+    """Force a replica at its surveyed position. Raises MailraftError."""
     request = pb.ForceRequest(
         cluster_id=nodes.map.cluster_id,
         group=told.group,
@@ -71,7 +71,7 @@ async def forced(nodes: Nodes, number: int, told: pb.SurveyedReplica) -> pb.Forc
 
 
 def voters(nodes: Nodes, number: int) -> tuple[ReplicaId, ...]:
-    """By what a node has in its log."""
+    """Return the voters of the latest configuration in a node's log."""
     host = nodes.running[number]._runtime.host
     configuration = host.configuration(SHARD)
     assert configuration is not None
@@ -79,20 +79,20 @@ def voters(nodes: Nodes, number: int) -> tuple[ReplicaId, ...]:
 
 
 async def listed(nodes: Nodes) -> int:
-    """How many messages alice has, read linearizably from whoever leads."""
+    """Return the number of alice's messages, read linearizably."""
     async with nodes.client() as mail:
         return (await mail.get_account("alice")).usage.messages
 
 
 async def lose(nodes: Nodes, monkeypatch: pytest.MonkeyPatch, *lost: int) -> None:
-    """Stop them, and have whom they led notice at once."""
+    """Stop nodes, and make the remaining ones treat their leader as lost after half a second."""
     monkeypatch.setattr("mailraft.node.recovery.service.HEARD_LATELY_S", 0.5)
     for number in lost:
         await nodes.stop(number)
 
 
-def test_the_new_identity_is_above_all_that_others_can_have_made() -> None:
-    """Whatever versions the lost voters went on to make, and whatever ids they were given."""
+def test_the_forced_identity_exceeds_any_that_the_lost_voters_can_have_used() -> None:
+    """A forced configuration version and replica id are higher than any regularly assigned one."""
     stored = StoredLog(FIRST, LogBase(1, 0, Configuration(7, (FIRST,))), *_end(5))
     once = forcing.forced(stored)
     assert once.voters == (replica_id(1, 1 + forcing.FORCED_INCARNATION),)
@@ -108,10 +108,10 @@ def _end(index: int) -> tuple[Any, ...]:
 
 
 @pytest.mark.timeout(90)
-async def test_a_forced_replica_serves_what_it_had_and_takes_more(
+async def test_a_forced_replica_serves_its_data_and_accepts_writes(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also after a restart; and asked again it is the same."""
+    """A forced replica serves reads and writes across a restart, and forcing is idempotent."""
     await lose(nodes, monkeypatch, 2, 3)
     await until(lambda: nodes.leader == 0)
     told = await until_lost(nodes, 1)
@@ -133,7 +133,7 @@ async def test_a_forced_replica_serves_what_it_had_and_takes_more(
 async def test_lost_voters_that_come_back_never_count(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They are a majority of what was; to the one that goes on alone they are strangers."""
+    """Lost voters that return cannot affect the forced replica, although they were a majority."""
     await lose(nodes, monkeypatch, 2, 3)
     answer = await forced(nodes, 1, await until_lost(nodes, 1))
     await until(lambda: nodes.leader == 1)
@@ -141,7 +141,7 @@ async def test_lost_voters_that_come_back_never_count(
     for number in (2, 3):
         await nodes.start(number)
     await until(lambda: any(leads(nodes, number) for number in (2, 3)))
-    async with nodes.client() as mail:  # of node 1, which was running first
+    async with nodes.client() as mail:  # The client connects to node 1, which started first.
         await deliver(mail, 3)
     assert leads(nodes, 1)
     assert next(iter(nodes.running[1].replicas())).leadership.term == term
@@ -150,10 +150,10 @@ async def test_lost_voters_that_come_back_never_count(
 
 
 @pytest.mark.timeout(90)
-async def test_it_is_refused_while_there_is_a_leader_or_the_log_is_another(
+async def test_forcing_is_rejected_if_there_is_a_leader_or_the_log_has_changed(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing changes then."""
+    """A rejected request to force a replica changes nothing."""
     told = await surveyed(nodes, 1)
     with pytest.raises(errors.JobConflictError, match="has a leader"):
         await forced(nodes, 1, told)
@@ -169,15 +169,15 @@ async def test_it_is_refused_while_there_is_a_leader_or_the_log_is_another(
 
 
 @pytest.mark.timeout(90)
-async def test_nothing_that_lost_mail_had_is_given_to_other_mail(
+async def test_identifiers_of_lost_messages_are_never_reused(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ids, UIDs, MODSEQs, bodies and cursors; who remembers one of them is told so."""
+    """Ids, UIDs, MODSEQs, blobs and cursors are not reused after forcing; stale ones get errors."""
     async with nodes.client() as mail:
         start = await anext(mail.watch_shard(SHARD))
     await nodes.stop(1)
     await until(lambda: nodes.leader != 0)
-    async with nodes.client() as mail:  # what comes now, only nodes 2 and 3 have
+    async with nodes.client() as mail:  # Only nodes 2 and 3 receive the following writes.
         lost = (await mail.deliver(b"Subject: lost\r\n\r\n", to=["alice"])).recipients[0]
         box = await mail.create_mailbox("alice", "lost")
         [before] = [each for each in await mail.list_mailboxes("alice") if each.name == "INBOX"]
@@ -219,19 +219,19 @@ async def test_nothing_that_lost_mail_had_is_given_to_other_mail(
 
 
 def leads(nodes: Nodes, number: int) -> bool:
-    """Whether a node leads the only shard, as it sees it."""
+    """Return whether a node considers itself the leader of the only shard."""
     return next(iter(nodes.running[number].replicas())).leadership.leading
 
 
 async def until_lost(nodes: Nodes, number: int) -> pb.SurveyedReplica:
-    """As surveyed once it hears no leader."""
+    """Return a node's survey of its replica once it has no contact with a leader."""
     while (told := await surveyed(nodes, number)).leader:
         pass
     return told
 
 
 class Nothing:
-    """A log without entries."""
+    """A LogReader for an empty log."""
 
     def entries(self, first: int, last: int, max_bytes: int) -> list[Entry]:
         return []
@@ -240,13 +240,13 @@ class Nothing:
         return None
 
 
-def test_a_flush_of_the_life_before_gives_no_turn_to_it() -> None:
-    """The replica that was replaced had a write under way. It is not heard of again."""
+def test_a_flush_of_a_replaced_replica_does_not_revive_it() -> None:
+    """A replaced replica produces no more output when its pending write becomes durable."""
     host = Host(1, seed=1)
     alone = Configuration(1, (FIRST,))
     host.add_group(0.0, SHARD, StoredLog(FIRST, LogBase(1, 0, alone), *_newborn()), Nothing())
     now_s, under_way = 0.0, 0
-    while not under_way:  # until it elects itself, and its term is to be written
+    while not under_way:  # Run until the replica elects itself and writes its term.
         now_s += 0.1
         under_way = host.step(now_s, [], 0).sequence
     host.remove_group(SHARD)

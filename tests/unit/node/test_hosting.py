@@ -1,4 +1,4 @@
-"""What a node that was damaged or away takes its replicas for."""
+"""A node that was damaged or down distinguishes its new replicas from those that lost data."""
 
 from __future__ import annotations
 
@@ -21,10 +21,8 @@ NODES = [
 ]
 
 
-def test_only_what_was_here_before_has_lost_what_it_had() -> None:
-    """A replica that was placed here while its damaged node was down is new: it has promised
-    nothing, and may be promoted.
-    """
+def test_only_replicas_of_the_damaged_store_count_as_lost() -> None:
+    """A replica that was placed on a damaged node while it was down is new, and can be promoted."""
     before = mapfile.make(NODES, 8)
     held = {each.id for each in before.shards if any(r.node_id == 4 for r in each.replicas)}
     placed = next(each.id for each in before.shards if each.id not in held)
@@ -50,8 +48,9 @@ def test_only_what_was_here_before_has_lost_what_it_had() -> None:
 
 @pytest.mark.parametrize("seen", [False, True])
 def test_a_shard_that_moved_away_and_back_while_the_node_was_down(seen) -> None:
-    """Its replica is new, though it is created only once the old one is gone. Not where the folder
-    has seen it before, and not a second time.
+    """A replica that moved away and back is new, although it is created after the old one is gone.
+
+    It starts as rejoining if the node has seen it in a map before, or if it is created again.
     """
     before = mapfile.make(NODES, 1)
     now = cluster_pb2.ClusterMap()

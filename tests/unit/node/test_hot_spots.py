@@ -1,4 +1,4 @@
-"""What the load is about: counted within bounds, told without the names of accounts."""
+"""Hot spots are counted in bounded memory, and reported without revealing account names."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LIST = "MessageService/ListMessages"
 
 
 class Clock:
-    """One that is set."""
+    """A fake monotonic clock that a test sets."""
 
     now_s = 100.0
 
@@ -31,23 +31,25 @@ class Clock:
 
 @pytest.fixture
 def clock() -> Clock:
-    """Set by the test."""
+    """Return a fake clock."""
     return Clock()
 
 
 @pytest.fixture
 def meter(clock: Clock) -> HotSpots:
-    """Every account is in the shard of its last digit."""
+    """Return a HotSpots counter that maps each account to the shard of its last digit."""
     return HotSpots(lambda account: int(account[-1]), clock)
 
 
 def listing(account: str) -> ServedCall:
-    """A call about one account."""
+    """Return a served ListMessages call for one account."""
     return ServedCall(LIST, message_service_pb2.ListMessagesRequest(account_id=account))
 
 
-def test_the_last_whole_interval_is_told(meter: HotSpots, clock: Clock) -> None:
-    """Of the first one what there is; and nothing once nothing came for so long."""
+def test_the_last_complete_interval_is_reported(meter: HotSpots, clock: Clock) -> None:
+    """The report covers the last complete interval, or the partial first one; idle ones are
+    empty.
+    """
     for account in ("a1", "a1", "b2"):
         meter.ended(listing(account))
     clock.now_s += 4
@@ -66,8 +68,8 @@ def test_the_last_whole_interval_is_told(meter: HotSpots, clock: Clock) -> None:
     assert meter.latest().total == 0
 
 
-def test_what_is_hot_is_found_among_more_accounts_than_are_kept(meter: HotSpots) -> None:
-    """With bounded memory."""
+def test_a_hot_account_is_found_among_more_accounts_than_are_kept(meter: HotSpots) -> None:
+    """The busiest account is found although the counter keeps only a bounded number of keys."""
     for number in range(20 * KEYS_MAX):
         meter.ended(listing(f"rare-{number}"))
         if number % 10 == 0:
@@ -79,7 +81,7 @@ def test_what_is_hot_is_found_among_more_accounts_than_are_kept(meter: HotSpots)
 
 
 def test_the_parts_of_large_calls_are_sampled_and_count_in_full() -> None:
-    """Recipients of deliveries, and the reads of a batch."""
+    """Sampled deliveries and batch items are weighted, so that their total count is exact."""
     deliveries = delivery_pb2.DeliverMessagesRequest()
     for number in range(250):
         deliveries.deliveries.add().recipients.add(account_id=f"a{number % 2}")
@@ -97,14 +99,14 @@ def test_the_parts_of_large_calls_are_sampled_and_count_in_full() -> None:
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """Three nodes; alice has five messages."""
+    """Yield a running cluster of three nodes in which alice has five messages."""
     async with all_up(tmp_path, messages=5) as found:
         yield found
 
 
 @pytest.mark.timeout(60)
-async def test_accounts_are_told_as_in_log_lines_unless_asked(nodes: Nodes) -> None:
-    """Names are for operators, whose asking is audited."""
+async def test_accounts_are_pseudonymized_unless_names_are_requested(nodes: Nodes) -> None:
+    """Hot reports the pseudonyms used in the log, and only operators can request real names."""
     leader = nodes.leader
     key = nodes.running[leader]._options.account_key
     async with open_channel(nodes.map.nodes[leader - 1].address, Insecure()) as channel:
@@ -120,7 +122,7 @@ async def test_accounts_are_told_as_in_log_lines_unless_asked(nodes: Nodes) -> N
 
 @pytest.mark.timeout(60)
 async def test_a_node_measures_its_disk_and_its_peers(nodes: Nodes) -> None:
-    """And leaves nothing behind; who does not answer is named."""
+    """Measure reports disk and peer latency, names unreachable peers and leaves no file behind."""
     await nodes.stop(3)
     async with open_channel(nodes.map.nodes[0].address, Insecure()) as channel:
         stub = inspect_service_pb2_grpc.InspectServiceStub(channel)

@@ -1,4 +1,4 @@
-"""What is due is done by whoever leads, and by nobody else."""
+"""Only the leader of a shard runs its scheduled maintenance tasks."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ DAY_MS = 24 * 3600 * 1000
 
 
 def keeper(node: FakeNode, wall_ms: int = START_MS) -> Housekeeper:
-    """Of a node, at a time."""
+    """Return a Housekeeper for a node whose wall clock is fixed at `wall_ms`."""
     return Housekeeper(
         node.replicas, now_s=node.now_s, stamp_ms=lambda: wall_ms, settle=node.settle
     )
 
 
 async def test_a_large_mailbox_is_cleared_in_the_background() -> None:
-    """The call that deletes it answers at once; in a few turns nothing of it is left."""
+    """Deleting a large mailbox returns immediately, and maintenance then removes its messages."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         create = mailbox_pb2.CreateMailboxRequest(
@@ -52,8 +52,8 @@ async def test_a_large_mailbox_is_cleared_in_the_background() -> None:
         assert not chores.due_commands(view, START_MS, 9)
 
 
-async def test_a_turn_is_bounded() -> None:
-    """However much is due, one turn takes a few steps, and says that there is more."""
+async def test_a_round_is_bounded() -> None:
+    """One round runs only a few steps, and reports whether more tasks are pending."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         for number in range(STEPS_PER_TURN_MAX + 2):
@@ -69,7 +69,7 @@ async def test_a_turn_is_bounded() -> None:
 
 
 async def test_a_follower_proposes_nothing() -> None:
-    """And a leader that loses its shard in the middle only stops."""
+    """A follower runs no maintenance, and a leader that is deposed during a round just stops."""
     async with running() as (node, calls):
         await calls.create(ALICE)
         await calls.append(ALICE, item(MAIL))
@@ -89,7 +89,7 @@ async def test_a_follower_proposes_nothing() -> None:
 
 
 async def test_it_runs_until_it_is_cancelled() -> None:
-    """Without work it sleeps."""
+    """An idle housekeeper keeps running until it is cancelled."""
     async with running() as (node, _):
         task = asyncio.create_task(keeper(node).run())
         await asyncio.sleep(0.05)
@@ -99,12 +99,12 @@ async def test_it_runs_until_it_is_cancelled() -> None:
 
 
 def target(mailbox_id: str) -> message_pb2.MailboxTarget:
-    """Where to append."""
+    """Return the append target for a mailbox id."""
     return message_pb2.MailboxTarget(mailbox_id=mailbox_id)
 
 
 async def expunge(calls: Calls, number: int) -> None:
-    """By id."""
+    """Expunge one of alice's messages by its message number."""
     selector = common_pb2.MessageSelector(
         ids=common_pb2.MessageIds(ids=[tokens.message_id(number)])
     )

@@ -1,4 +1,4 @@
-"""Passwords and aliases, on three real nodes."""
+"""Tests of passwords and aliases on a cluster of three real nodes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mailraft.node.services.accounts import logins
 from mailraft.wire import passwords
 from three_nodes import Nodes, all_up, until
 
-# "geheim", by another program: doveadm pw.
+# These hashes of the password "geheim" were generated with `doveadm pw`.
 HASHES = {
     "ssha": "{SSHA}sgbW9fZo06qDRCKMbO0niHiwm6W3byVD",
     "bcrypt": "{BLF-CRYPT}$2y$05$GZPYe.gl2i2RMlLs06aZ4eb2tlX4lq/Rgl2XENzBshunscm2WNwNO",
@@ -23,21 +23,21 @@ HASHES = {
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """All up."""
+    """Yield a running cluster of three nodes."""
     async with all_up(tmp_path) as found:
         yield found
 
 
 @pytest.fixture
 async def mail(nodes: Nodes) -> AsyncIterator[AsyncClient]:
-    """A client, and the account alice."""
+    """Yield a client of the cluster, after creating the account alice."""
     async with nodes.client() as client:
         await client.create_account("alice")
         yield client
 
 
 async def test_only_an_accounts_own_passwords_count(nodes: Nodes, mail: AsyncClient) -> None:
-    """One refusal for a wrong password and for no account."""
+    """Only an account's own passwords work, and an unknown account gets the same error."""
     await mail.set_password("alice", passwords.hashed("correct horse"))
     await mail.set_password("alice", HASHES["bcrypt"], name="phone")
     assert await mail.check_password("alice", "correct horse") == ""
@@ -51,8 +51,8 @@ async def test_only_an_accounts_own_passwords_count(nodes: Nodes, mail: AsyncCli
     await until(nodes.alike)
 
 
-async def test_a_password_that_was_taken_back_does_not_count(mail: AsyncClient) -> None:
-    """Not for a moment."""
+async def test_a_replaced_or_deleted_password_stops_working(mail: AsyncClient) -> None:
+    """A password stops working immediately when it is replaced or deleted."""
     await mail.set_password("alice", HASHES["ssha"], name="phone")
     state = (await mail.list_messages("alice")).state
     await mail.set_password("alice", passwords.hashed("new"), name="phone")
@@ -66,8 +66,8 @@ async def test_a_password_that_was_taken_back_does_not_count(mail: AsyncClient) 
     assert (await mail.list_messages("alice")).state == state, "readers of mail saw a change"
 
 
-async def test_a_later_account_of_the_name_has_none_of_them(mail: AsyncClient) -> None:
-    """It may be another person."""
+async def test_a_recreated_account_does_not_inherit_passwords(mail: AsyncClient) -> None:
+    """A new account with the same name has no old passwords, as it may be another person's."""
     await mail.set_password("alice", HASHES["ssha"])
     await mail.delete_account("alice")
     with pytest.raises(errors.LoginFailedError):
@@ -77,8 +77,8 @@ async def test_a_later_account_of_the_name_has_none_of_them(mail: AsyncClient) -
         await mail.check_password("alice", "geheim")
 
 
-async def test_what_is_no_hash_is_refused(mail: AsyncClient) -> None:
-    """Without being told in the error."""
+async def test_an_invalid_hash_is_rejected(mail: AsyncClient) -> None:
+    """An invalid hash is rejected without being quoted, and an account has a password limit."""
     for wrong in ("geheim", "{PLAIN}geheim", "$6$rounds=9999999$salt$x", "x" * 2_000):
         with pytest.raises(errors.BadFieldError) as refused:
             await mail.set_password("alice", wrong)
@@ -91,7 +91,7 @@ async def test_what_is_no_hash_is_refused(mail: AsyncClient) -> None:
 
 
 async def test_a_name_is_an_account_or_an_alias(nodes: Nodes, mail: AsyncClient) -> None:
-    """Never both."""
+    """A name can be an account or an alias, but never both."""
     await mail.set_alias("info@example.org", ["alice", "bob@example.com"])
     found = await mail.get_alias("info@example.org")
     assert (found.name, list(found.targets)) == ("info@example.org", ["alice", "bob@example.com"])
@@ -109,7 +109,7 @@ async def test_a_name_is_an_account_or_an_alias(nodes: Nodes, mail: AsyncClient)
 
 
 async def test_aliases_are_listed_page_by_page(mail: AsyncClient) -> None:
-    """Each once."""
+    """Paging through the aliases returns each one exactly once."""
     names = {f"name-{number}" for number in range(25)}
     for name in names:
         await mail.set_alias(name, ["alice"])
@@ -118,10 +118,10 @@ async def test_aliases_are_listed_page_by_page(mail: AsyncClient) -> None:
     assert set(found) == names
 
 
-async def test_who_guesses_does_not_take_all_of_a_node(
+async def test_password_guessing_cannot_monopolize_a_node(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What cannot be checked soon is refused at once."""
+    """Password checks beyond the queue limit are rejected immediately as OVERLOADED."""
     monkeypatch.setattr(logins, "CHECKS_WAITING_MAX", 3)
     await mail.set_password("alice", passwords.hashed("right"))
     found = await asyncio.gather(
@@ -133,7 +133,7 @@ async def test_who_guesses_does_not_take_all_of_a_node(
 
 
 async def test_a_weak_hash_is_replaced_at_login(nodes: Nodes, mail: AsyncClient) -> None:
-    """Its name and creation time stay, and a wrong password changes nothing."""
+    """A login rehashes a weak password and keeps its metadata; a failed login changes nothing."""
     await mail.set_password("alice", HASHES["ssha"], name="phone")
     listed = await mail.list_passwords("alice")
     with pytest.raises(errors.LoginFailedError):
@@ -152,7 +152,7 @@ async def test_a_weak_hash_is_replaced_at_login(nodes: Nodes, mail: AsyncClient)
 async def test_a_rehash_does_not_undo_a_concurrent_change(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch, replacement: dict[str, str]
 ) -> None:
-    """The password is deleted or replaced while the node computes the new hash."""
+    """A password that is deleted or replaced while it is being rehashed keeps that change."""
     await mail.set_password("alice", HASHES["ssha"])
     loop, hashed = asyncio.get_running_loop(), passwords.hashed
 
@@ -171,7 +171,7 @@ async def test_a_rehash_does_not_undo_a_concurrent_change(
 
 
 async def test_new_schemes_and_rehashing_need_level_4(tmp_path: Path) -> None:
-    """A node of 0.4.0 could neither verify the one nor apply the other."""
+    """Below feature level 4, new hash schemes and rehashing are off, as 0.4.0 supports neither."""
     async with one_node(tmp_path, 3) as address, AsyncClient(address, insecure=True) as mail:
         await mail.create_account("alice")
         with pytest.raises(errors.FeatureNotEnabledError):
@@ -182,7 +182,7 @@ async def test_new_schemes_and_rehashing_need_level_4(tmp_path: Path) -> None:
 
 
 async def test_a_view_checks_only_its_own_incarnation(mail: AsyncClient) -> None:
-    """The password of a later account of the name does not count."""
+    """A client bound to one incarnation rejects the password of a later account of that name."""
     view = mail.for_incarnation("alice", (await mail.get_account("alice")).incarnation)
     await mail.delete_account("alice")
     await mail.create_account("alice")

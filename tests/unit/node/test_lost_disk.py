@@ -1,4 +1,4 @@
-"""A node that comes back on an empty disk."""
+"""Tests of a node that restarts with an empty disk."""
 
 import asyncio
 import shutil
@@ -11,13 +11,14 @@ from mailraft.node.runtime.loop import now_s
 from three_nodes import SHARD, all_up, until
 
 
-async def test_it_can_take_over_a_shard_that_gets_no_writes(tmp_path: Path) -> None:
-    """No entry follows, whose acknowledgement would tell the leader that it counts again."""
+async def test_a_rejoined_node_can_take_over_a_shard_that_gets_no_writes(tmp_path: Path) -> None:
+    """The leader learns that a replica has rejoined even if no further entry is written."""
     async with all_up(tmp_path, messages=3) as nodes:
         lost = nodes.leader % 3 + 1
         await nodes.stop(lost)
         shutil.rmtree(nodes.folder(lost))
-        with patch.object(Amnesia, "on_reply"):  # the log comes before the answers of its peers
+        # The log arrives before the recall replies of the peers.
+        with patch.object(Amnesia, "on_reply"):
             await nodes.start(lost)
             await until(nodes.alike)
             await asyncio.sleep(0.5)

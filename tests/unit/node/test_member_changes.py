@@ -1,4 +1,4 @@
-"""A change of a group's members waits for its entry, as commands do."""
+"""A membership change waits for its log entry to be applied, as a command does."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from mailraft.node.common.interfaces import Applied, Entry, EntryKind
 from mailraft.wire import errors
 
 
-async def test_it_is_done_with_the_index_of_its_entry() -> None:
-    """Once that is applied; nothing is open afterwards."""
+async def test_a_change_completes_with_the_index_of_its_entry() -> None:
+    """A change completes when its entry is applied, and leaves nothing pending."""
     replica = new_replica()
     token, done = replica.begin_change()
     replica.placed(token, 11, 1)
@@ -22,8 +22,8 @@ async def test_it_is_done_with_the_index_of_its_entry() -> None:
     assert not replica.has_open
 
 
-async def test_one_that_is_refused_says_why() -> None:
-    """It was appended nowhere."""
+async def test_a_rejected_change_reports_the_reason() -> None:
+    """A change that was not appended fails with JobConflictError and the reason."""
     replica = new_replica()
     token, done = replica.begin_change()
     replica.change_refused(token, "another change is under way")
@@ -32,8 +32,8 @@ async def test_one_that_is_refused_says_why() -> None:
 
 
 @pytest.mark.parametrize("leads_again", [False, True])
-async def test_one_that_is_lost_with_its_leader(*, leads_again: bool) -> None:
-    """Its caller hears of it once another entry has its place, here or from the next leader."""
+async def test_a_change_whose_entry_is_overwritten_fails(*, leads_again: bool) -> None:
+    """The caller gets an error once another entry takes the change's index, under any leader."""
     replica = new_replica()
     token, done = replica.begin_change()
     replica.placed(token, 11, 1)

@@ -1,4 +1,4 @@
-"""Leaders whose wall clock is off stamp nothing and hand over."""
+"""A leader with a skewed wall clock timestamps no command and transfers its leadership."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ YEAR_MS = 365 * 24 * HOUR_MS
 
 
 class Clocks(SimpleNamespace):
-    """Of one node, set by hand."""
+    """The manually set wall clock and monotonic clock of one node, with its PeerClocks."""
 
     def __init__(self, nodes: int = 3) -> None:
         self.wall, self.now = OWN_MS, 100.0
         self.peers = PeerClocks(lambda: self.wall, lambda: self.now, lambda: nodes)
 
     def passes(self, seconds: float) -> None:
-        """By all clocks."""
+        """Advance both clocks by `seconds`."""
         self.now += seconds
         self.wall += int(seconds * 1000)
 
     def agree(self, *peers: int) -> None:
-        """With these."""
+        """Receive heartbeats from `peers` that agree with this node's wall clock."""
         for peer in peers:
             self.peers.heard(peer, self.wall)
         assert not self.peers.skew_ms()
@@ -45,7 +45,7 @@ class Clocks(SimpleNamespace):
     ("ahead_ms", "skew_ms"),
     [
         ((), 0),
-        ((HOUR_MS,), 0),  # the other jumped
+        ((HOUR_MS,), 0),  # The other node's clock jumped.
         ((HOUR_MS, 0), 0),
         ((HOUR_MS, HOUR_MS), -HOUR_MS),
         ((HOUR_MS, -HOUR_MS), 0),
@@ -54,8 +54,10 @@ class Clocks(SimpleNamespace):
         ((-HOUR_MS, -HOUR_MS, 0), 0),
     ],
 )
-def test_the_median_tells_whose_clock_is_off(ahead_ms: tuple[int, ...], skew_ms: int) -> None:
-    """A majority has to disagree with ours, once all agreed."""
+def test_the_median_determines_whose_clock_is_skewed(
+    ahead_ms: tuple[int, ...], skew_ms: int
+) -> None:
+    """After all clocks have agreed, the local clock is skewed only if a majority disagrees."""
     clocks = Clocks(1 + len(ahead_ms))
     clocks.agree(*range(2, 2 + len(ahead_ms)))
     for peer, offset_ms in enumerate(ahead_ms, 2):
@@ -65,7 +67,9 @@ def test_the_median_tells_whose_clock_is_off(ahead_ms: tuple[int, ...], skew_ms:
 
 
 def test_a_jump_is_seen_at_the_next_stamp() -> None:
-    """Before any heartbeat: the peers' clocks are carried on meanwhile."""
+    """A local clock jump is detected before the next heartbeat, by extrapolating the peers'
+    times.
+    """
     clocks = Clocks()
     for peer in (2, 3):
         clocks.peers.heard(peer, OWN_MS)
@@ -79,11 +83,11 @@ def test_a_jump_is_seen_at_the_next_stamp() -> None:
 @pytest.mark.parametrize("jump_ms", [YEAR_MS, -YEAR_MS])
 @pytest.mark.parametrize("nodes", [2, 3, 5])
 def test_without_a_majority_no_jump_counts(nodes: int, jump_ms: int) -> None:
-    """One of the two nodes that are left jumps: it stamps nothing, and the other goes on."""
+    """If one of two remaining nodes' clocks jumps, only that node stops timestamping."""
     jumps, stays = Clocks(nodes), Clocks(nodes)
     for each in (jumps, stays):
         each.agree(*range(2, 1 + nodes))
-        each.passes(30 * 24 * 3600)  # the others are long gone
+        each.passes(30 * 24 * 3600)  # The other nodes have been gone for a long time.
     jumps.wall += jump_ms
     jumps.peers.heard(2, stays.wall)
     stays.peers.heard(2, jumps.wall)
@@ -94,8 +98,8 @@ def test_without_a_majority_no_jump_counts(nodes: int, jump_ms: int) -> None:
 
 
 @pytest.mark.parametrize("jump_ms", [YEAR_MS, -YEAR_MS])
-def test_a_node_that_begins_anew_goes_by_what_others_know(jump_ms: int) -> None:
-    """One of three is down, and another comes back with a wrong clock."""
+def test_a_restarted_node_adopts_the_agreed_time_of_its_peers(jump_ms: int) -> None:
+    """A node that restarts with a wrong clock detects it from one peer while the third is down."""
     stays, comes = Clocks(), Clocks()
     stays.agree(2, 3)
     comes.wall += jump_ms
@@ -103,8 +107,11 @@ def test_a_node_that_begins_anew_goes_by_what_others_know(jump_ms: int) -> None:
     assert comes.peers.skew_ms() == jump_ms
 
 
-def test_of_two_that_began_anew_the_one_ahead_stamps_nothing() -> None:
-    """Neither knows the time: the one behind cannot end anything early. Upkeep waits."""
+def test_of_two_restarted_nodes_the_one_that_is_ahead_stamps_nothing() -> None:
+    """Without an agreed time, only the node whose clock is behind may timestamp commands.
+
+    It cannot expire anything early, and maintenance waits for an agreed time.
+    """
     behind, ahead = Clocks(), Clocks()
     ahead.wall += HOUR_MS
     ahead.peers.heard(2, behind.wall)
@@ -118,7 +125,7 @@ def test_of_two_that_began_anew_the_one_ahead_stamps_nothing() -> None:
 
 
 def test_a_node_waits_for_the_clocks_of_its_peers() -> None:
-    """For a while after its start; where it is alone it goes by its own then."""
+    """A new node waits briefly for its peers' clocks, and then uses its own if none responds."""
     clocks, single = Clocks(), Clocks(nodes=1)
     assert single.peers.stamp_ms() == OWN_MS
     with pytest.raises(errors.NoLeaderError, match="has not compared its clock"):
@@ -128,8 +135,8 @@ def test_a_node_waits_for_the_clocks_of_its_peers() -> None:
     assert not clocks.peers.agreed_ms()
 
 
-def test_a_majority_may_be_set_right() -> None:
-    """All were wrong and agreed; one of them is down when the others are set."""
+def test_a_majority_of_clocks_can_be_corrected() -> None:
+    """If all clocks were wrong, correcting two of three is accepted while the third is down."""
     one, two = Clocks(), Clocks()
     for each in (one, two):
         each.agree(2, 3)
@@ -144,8 +151,8 @@ def test_a_majority_may_be_set_right() -> None:
     assert one.peers.stamp_ms() == two.peers.stamp_ms() == one.wall
 
 
-def test_peers_that_are_silent_or_do_not_tell_have_no_say() -> None:
-    """Theirs may have been set since."""
+def test_silent_peers_and_peers_that_send_no_time_are_ignored() -> None:
+    """A peer's old time expires, because its clock may have been corrected since."""
     clocks = Clocks()
     clocks.agree(2, 3)
     for peer in (2, 3):
@@ -159,7 +166,7 @@ def test_peers_that_are_silent_or_do_not_tell_have_no_say() -> None:
 
 
 class Wandering(SimpleNamespace):
-    """One of three nodes, whose clock is set off at times, and which starts anew at others."""
+    """One of three nodes in a random test, which is sometimes restarted or given a wrong clock."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self.now, self.offset_ms, self.up = now, 0, True
@@ -173,8 +180,8 @@ class Wandering(SimpleNamespace):
 
 
 def happens(chance: random.Random, nodes: list[Wandering]) -> None:
-    """One fails, comes back or starts anew; one is set wrong while the others are right; or all are
-    set right.
+    """Apply a random event: a crash, a restart, one wrong clock, or the correction of all
+    clocks.
     """
     one = chance.choice(nodes)
     match chance.randrange(8):
@@ -193,9 +200,11 @@ def happens(chance: random.Random, nodes: list[Wandering]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_no_leader_stamps_what_lies_ahead(seed: int) -> None:
-    """Whatever fails and whenever, if no two of three clocks are wrong at once: a leader needs the
-    votes of another node, and hears its clock. While all are right, whoever hears another stamps.
+def test_no_leader_uses_a_timestamp_in_the_future(seed: int) -> None:
+    """No timestamp is in the future as long as at most one of three clocks is wrong.
+
+    A leader needs another node's vote, so it also knows that node's clock. While all clocks are
+    correct, every node that reaches another one can timestamp.
     """
     chance, now_s, stamps = random.Random(seed), 0.0, 0
     nodes = [Wandering(lambda: now_s) for _ in range(3)]
@@ -218,18 +227,18 @@ def test_no_leader_stamps_what_lies_ahead(seed: int) -> None:
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """All three are up, and one leads."""
+    """Yield a running cluster of three nodes with an elected leader."""
     async with all_up(tmp_path) as found:
         yield found
 
 
-async def test_a_leader_an_hour_ahead_gives_its_shards_away(
+async def test_a_leader_an_hour_ahead_transfers_its_leadership(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It refuses at once to stamp, and another leads soon; back in time, it may stamp again."""
+    """A leader with a skewed clock stops timestamping and is replaced, until its clock is fixed."""
     ahead = nodes.leader
     server = nodes.running[ahead]
-    await asyncio.sleep(0.3)  # heartbeats of both peers
+    await asyncio.sleep(0.3)  # Wait for heartbeats from both peers.
     right = server.wall_ms
     monkeypatch.setattr(server._clocks, "wall_ms", lambda: right() + HOUR_MS)
     with pytest.raises(errors.NoLeaderError):
@@ -239,8 +248,8 @@ async def test_a_leader_an_hour_ahead_gives_its_shards_away(
     assert server.stamp_ms()
 
 
-def test_sessions_count_as_they_come_whatever_the_clock_of_the_peer() -> None:
-    """A peer that was set back is heard at once; both streams of a session have one number."""
+def test_sessions_are_numbered_in_arrival_order() -> None:
+    """A peer whose clock was set back is not ignored, and a session's streams share one number."""
 
     def number(peer: int, session: int) -> int:
         return sessions.number(raft_pb2.Hello(from_node=peer, session=session))

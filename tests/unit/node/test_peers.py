@@ -1,4 +1,4 @@
-"""Row 13: heartbeats, votes and acknowledgements never wait behind bodies."""
+"""Heartbeats, votes and acknowledgements never wait behind message bodies."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from mailraft.node.peers import streams as peers
 from mailraft.node.peers.service import PeerService
 from three_nodes import SHARD, Nodes, until
 
-LARGE_BYTES = 2 * 1024 * 1024  # more than HTTP/2 lets a sender be ahead of its reader
+LARGE_BYTES = 2 * 1024 * 1024  # This is larger than the HTTP/2 flow control window.
 ELECTION_S = Settings().election_timeout_max_s
 
 
 @pytest.fixture
 async def stuck(monkeypatch: pytest.MonkeyPatch) -> set[int]:
-    """Nodes that read no more of what carries appends, from the next such frame on."""
+    """Return a set of node numbers; a node in the set stops reading its bulk streams."""
     found: set[int] = set()
     exchange = PeerService.Exchange
 
@@ -43,7 +43,7 @@ async def stuck(monkeypatch: pytest.MonkeyPatch) -> set[int]:
 
 @pytest.fixture
 async def nodes(tmp_path: Path, stuck: set[int]) -> AsyncIterator[Nodes]:
-    """All three are up, and one leads."""
+    """Yield a running cluster of three nodes with an elected leader."""
     found = Nodes(tmp_path)
     for number in (1, 2, 3):
         await found.start(number)
@@ -55,17 +55,17 @@ async def nodes(tmp_path: Path, stuck: set[int]) -> AsyncIterator[Nodes]:
 
 
 def term(nodes: Nodes, number: int) -> int:
-    """Of the shard, as a node knows it."""
+    """Return the shard's term as a node knows it."""
     return next(iter(nodes.running[number].replicas())).leadership.term
 
 
 def queued_bytes(nodes: Nodes, sender: int, receiver: int) -> int:
-    """Appends that a node has for another, and cannot send."""
+    """Return the bytes of appends that are queued from one node to another."""
     return _link(nodes, sender, receiver)._bulk._queue_bytes
 
 
 async def deliver_large(mail: AsyncClient, count: int) -> list[asyncio.Task[object]]:
-    """Begin to deliver what does not compress."""
+    """Start `count` deliveries of large incompressible messages, and return their tasks."""
     noise = random.Random(13)
     return [
         asyncio.create_task(
@@ -77,8 +77,9 @@ async def deliver_large(mail: AsyncClient, count: int) -> list[asyncio.Task[obje
 
 @pytest.mark.timeout(90)
 async def test_a_stuck_bulk_stream_causes_no_election(nodes: Nodes, stuck: set[int]) -> None:
-    """Both followers stop reading appends until flow control stops the leader: for several election
-    timeouts nothing can be committed, and it leads on in its term. Then they read on, and it is.
+    """A leader keeps its term while flow control blocks its appends to both followers.
+
+    Nothing commits for several election timeouts, and everything commits once they read again.
     """
     leader, first_term = nodes.leader, term(nodes, nodes.leader)
     followers = [number for number in (1, 2, 3) if number != leader]
@@ -103,11 +104,11 @@ async def test_a_stuck_bulk_stream_causes_no_election(nodes: Nodes, stuck: set[i
 
 
 @pytest.mark.timeout(60)
-async def test_a_stuck_bulk_stream_delays_no_news_of_a_leader(
+async def test_a_stuck_bulk_stream_does_not_delay_a_leadership_transfer(
     nodes: Nodes, stuck: set[int]
 ) -> None:
-    """Leadership is handed over while appends to the third node are stuck, those of the new leader
-    too: the third takes part in the election, and follows who was elected.
+    """A node whose bulk streams are stuck still takes part in an election and follows the
+    winner.
     """
     leader = nodes.leader
     target, third = [number for number in (1, 2, 3) if number != leader]
@@ -130,15 +131,15 @@ async def test_a_stuck_bulk_stream_delays_no_news_of_a_leader(
 
 
 @pytest.mark.timeout(60)
-async def test_a_node_that_is_back_is_spoken_to_at_once(
+async def test_peers_reconnect_to_a_restarted_node_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its own streams say that it is there: nobody waits until it is time to try again."""
+    """An incoming stream from a node makes its peer reconnect without the backoff delay."""
     monkeypatch.setattr(peers, "RECONNECT_MIN_S", 300.0)
     nodes = Nodes(tmp_path)
     try:
         await nodes.start(1)
-        await asyncio.sleep(1.0)  # it has tried in vain, and waits
+        await asyncio.sleep(1.0)  # Node 1 has failed to connect, and is now waiting.
         await nodes.start(2)
         await until(lambda: all(_link(nodes, *pair)._up for pair in ((1, 2), (2, 1))))
     finally:
@@ -155,7 +156,7 @@ def _envelope(**body: Any) -> raft_pb2.Envelope:
 
 
 def test_no_frame_holds_both_kinds() -> None:
-    """Appends and the rest come in frames of their own, each in the order they were added."""
+    """Appends and other messages go into separate frames, each in their original order."""
     frames = Frames()
     append: Callable[[int], raft_pb2.AppendEntries] = lambda at: raft_pb2.AppendEntries(  # noqa: E731
         prev_log_index=at
@@ -173,7 +174,7 @@ def test_no_frame_holds_both_kinds() -> None:
 
 
 def test_each_queue_is_bounded() -> None:
-    """A peer that takes nothing costs this node no more than the bounds of its two queues."""
+    """A peer that reads nothing cannot make a send queue exceed its size limit."""
     lane = peers._Lane(1_000)
     frame = raft_pb2.ExchangeRequest(envelopes=[_envelope(term_notice=raft_pb2.TermNotice())])
     for _ in range(1_000):

@@ -1,4 +1,4 @@
-"""Commands on their way into the log: who waits behind whom, and what is asked twice."""
+"""Tests of the order in which commands enter the log, and of how retries are merged."""
 
 from __future__ import annotations
 
@@ -29,23 +29,23 @@ from mailraft.node.replica.proposals import (
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.wire import errors
 
-LATER_S = 2 * SHARED_S  # nobody has written for a while
+LATER_S = 2 * SHARED_S  # By this time no other account counts as writing.
 
 
 def deliver(*accounts: str) -> command_pb2.Command:
-    """One message to these."""
+    """Return a command that delivers one message to the given accounts."""
     recipients = [command_pb2.DeliverRecipient(account_id=account) for account in accounts]
     return command_pb2.Command(deliver=command_pb2.Deliver(recipients=recipients))
 
 
 def append(account: str, messages: int) -> command_pb2.Command:
-    """So many messages for one account."""
+    """Return a command that appends `messages` messages to one account."""
     items = [command_pb2.AppendItem()] * messages
     return command_pb2.Command(append=command_pb2.Append(account_id=account, items=items))
 
 
 def flag(account: str, *ranges: int) -> command_pb2.Command:
-    """Keywords of UIDs in these ranges."""
+    """Return a command that modifies the keywords of the UIDs in the given ranges."""
     command = command_pb2.Command()
     command.modify_keywords.account_id = account
     command.modify_keywords.messages.uids.ranges.extend(ranges)
@@ -53,7 +53,7 @@ def flag(account: str, *ranges: int) -> command_pb2.Command:
 
 
 async def queue_of(*commands: command_pb2.Command) -> tuple[ProposalQueue, list[Waiting]]:
-    """A queue with these commands, and how they wait in it."""
+    """Return a queue that holds the given commands, and their pending objects."""
     queue, waiting = ProposalQueue(), [Waiting(Proposal(each), 0.0) for each in commands]
     for each in waiting:
         each.join()
@@ -61,8 +61,8 @@ async def queue_of(*commands: command_pb2.Command) -> tuple[ProposalQueue, list[
     return queue, waiting
 
 
-def test_what_a_command_touches() -> None:
-    """Recipients, messages, UIDs in ranges (at most what one command may touch)."""
+def test_the_number_of_messages_that_a_command_affects() -> None:
+    """A command's size counts its recipients, messages or UIDs, up to the per-command limit."""
     assert messages_of(deliver("alice", "bob")) == 2
     assert messages_of(append("alice", 5)) == 5
     assert messages_of(flag("alice", 1, 10, 21, 21)) == 11
@@ -72,7 +72,7 @@ def test_what_a_command_touches() -> None:
 
 
 async def test_small_commands_do_not_wait_behind_large_ones() -> None:
-    """Large ones have entries of their own, in turn with those of small ones."""
+    """Large commands get their own entries, which alternate with entries of small commands."""
     queue, (first, second, small) = await queue_of(
         append("bulk", 256), append("bulk", 256), deliver("alice")
     )
@@ -83,7 +83,7 @@ async def test_small_commands_do_not_wait_behind_large_ones() -> None:
 
 
 async def test_a_large_command_waits_for_no_more_than_was_there_before() -> None:
-    """However many small ones keep coming."""
+    """A large command is not starved, however many small commands arrive after it."""
     small = [deliver(f"account{number}") for number in range(ENTRY_COMMANDS_MAX)]
     queue, waiting = await queue_of(*small, append("bulk", 256), *small, *small)
     assert queue.take(LATER_S) == waiting[:ENTRY_COMMANDS_MAX]
@@ -91,7 +91,7 @@ async def test_a_large_command_waits_for_no_more_than_was_there_before() -> None
 
 
 async def test_commands_of_one_account_keep_their_order() -> None:
-    """Also a small one behind a large one, and a large one behind a small one."""
+    """Commands of one account stay in order, whether they are small or large."""
     queue, (before, large, behind, other) = await queue_of(
         deliver("bulk"), append("bulk", 256), deliver("carol", "bulk"), deliver("alice")
     )
@@ -105,8 +105,8 @@ async def test_commands_of_one_account_keep_their_order() -> None:
     assert not queue
 
 
-async def test_few_large_commands_are_open_at_a_time() -> None:
-    """What is proposed behind them has to wait until they are applied."""
+async def test_few_large_commands_are_in_flight_at_a_time() -> None:
+    """Further large commands wait until earlier ones are applied, to bound the delay of others."""
     half = ENTRY_MESSAGES_MAX
     queue, waiting = await queue_of(*[append("bulk", half)] * (OPEN_MESSAGES_MAX // half + 1))
     taken = [queue.take(LATER_S) for _ in waiting]
@@ -117,7 +117,7 @@ async def test_few_large_commands_are_open_at_a_time() -> None:
 
 @pytest.mark.parametrize(("took_s", "pause_s"), [(0.04, 0.04 * PAUSE_RATIO), (0.5, PAUSE_MAX_S)])
 async def test_bulk_work_pauses_while_others_write(took_s: float, pause_s: float) -> None:
-    """One entry at a time, and then the log is left to the others."""
+    """While other accounts write, one bulk entry is in flight at a time, followed by a pause."""
     queue, (first, second, small) = await queue_of(
         append("bulk", 256), append("bulk", 256), deliver("alice")
     )
@@ -129,7 +129,9 @@ async def test_bulk_work_pauses_while_others_write(took_s: float, pause_s: float
 
 
 async def test_a_delivery_to_many_does_not_pause() -> None:
-    """Later mail for any of its recipients waits behind it."""
+    """No pause follows a delivery to many recipients, because their later mail would wait for
+    it.
+    """
     many = deliver(*map(str, range(200)))
     queue, (first, second, small) = await queue_of(many, many, deliver("alice"))
     assert [queue.take(0.0) for _ in range(2)] == [[small], [first]]
@@ -138,25 +140,25 @@ async def test_a_delivery_to_many_does_not_pause() -> None:
 
 
 async def test_others_wait_behind_one_small_entry_at_most() -> None:
-    """While they write. Afterwards large commands go together again, and at once."""
+    """Entries of large commands are kept small while other accounts write, and only then."""
     many = deliver(*map(str, range(SHARED_MESSAGES_MAX)))
     queue, (*large, small) = await queue_of(many, many, many, deliver("alice"))
     assert [queue.take(0.0) for _ in range(3)] == [[small], large[:1], []]
     assert queue.take(LATER_S) == large[1:]
 
 
-async def test_what_nobody_waits_for_is_not_proposed() -> None:
-    """Its caller gave up while it was in the queue; nothing waits for it there."""
+async def test_an_abandoned_command_is_not_proposed() -> None:
+    """A command whose callers gave up while it was queued is dropped."""
     queue, (gone, there) = await queue_of(append("bulk", 1_000), append("bulk", 1_000))
     gone.callers[0].cancel()
     assert queue.take(LATER_S) == [there]
 
 
-# ---- a request that is repeated ------------------------------------------------------------------
+# ---- retried requests ----------------------------------------------------------------------------
 
 
 def leader() -> Replica:
-    """A replica that leads."""
+    """Return a replica that is the leader of its shard."""
     replica = Replica(
         1,
         7,
@@ -172,7 +174,7 @@ def leader() -> Replica:
 
 
 def request(account: str = "alice", content: bytes = b"as asked") -> command_pb2.Command:
-    """The same request_id each time."""
+    """Return an append command that always has the same request_id."""
     command = append(account, 1)
     command.request_id, command.fingerprint = b"a request's id..", content
     return command
@@ -181,7 +183,7 @@ def request(account: str = "alice", content: bytes = b"as asked") -> command_pb2
 async def proposed(
     replica: Replica, commands: Sequence[command_pb2.Command], within_s: float = 5.0
 ) -> list[asyncio.Task[Committed]]:
-    """Calls that wait for their commands, in order."""
+    """Start proposing the commands in order, and return the waiting tasks."""
     deadline_s = time.monotonic() + within_s
     calls = [asyncio.create_task(replica.propose(each, deadline_s=deadline_s)) for each in commands]
     await asyncio.sleep(0)
@@ -189,12 +191,12 @@ async def proposed(
 
 
 def apply(replica: Replica, index: int, *replies: object) -> None:
-    """As the runtime does."""
+    """Report an entry as applied with the given replies, as the runtime does."""
     replica.applied(Entry(index, 1, EntryKind.COMMAND), Applied((), replies))
 
 
 async def test_a_repeated_request_joins_the_first() -> None:
-    """In the queue and in the log: it is applied once, and both have one answer."""
+    """A retry of a queued or appended request is applied once, and all callers get its reply."""
     replica = leader()
     calls = await proposed(replica, [request(), request()])
     entry = replica.next_entry()
@@ -204,13 +206,13 @@ async def test_a_repeated_request_joins_the_first() -> None:
     assert not replica.has_waiting
     apply(replica, 11, "reply")
     assert [(await call).index for call in calls] == [11, 11, 11]
-    calls = await proposed(replica, [request()])  # it is not open any more
+    calls = await proposed(replica, [request()])  # The original request is no longer pending.
     assert replica.commands_waiting == 1
     calls[0].cancel()
 
 
 async def test_each_command_of_a_repeated_delivery_joins_its_own() -> None:
-    """They have one request_id."""
+    """The commands of a split delivery share a request_id, but each retry joins the right one."""
     commands = [deliver("alice", "bob"), deliver("carol", "dave")]
     for command in commands:
         command.request_id = b"a request's id.."
@@ -221,8 +223,10 @@ async def test_each_command_of_a_repeated_delivery_joins_its_own() -> None:
         call.cancel()
 
 
-async def test_an_entry_behind_the_log_of_a_new_leader_is_given_up() -> None:
-    """At once, though no write reaches its index; and who asks again does not join it."""
+async def test_an_entry_beyond_the_log_of_a_new_leader_fails_immediately() -> None:
+    """An entry of an earlier term fails before its index is reached, and a retry is proposed
+    again.
+    """
     replica = leader()
     [call] = await proposed(replica, [request()])
     replica.placed(replica.next_entry().token, 15, 1)
@@ -236,8 +240,8 @@ async def test_an_entry_behind_the_log_of_a_new_leader_is_given_up() -> None:
     again.cancel()
 
 
-async def test_another_caller_s_patience_is_its_own() -> None:
-    """The first gives up, and who asked again still gets the answer."""
+async def test_each_caller_has_its_own_deadline() -> None:
+    """A retry still gets the reply after the original caller has timed out."""
     replica = leader()
     [impatient] = await proposed(replica, [request()], within_s=0.01)
     [gone, patient] = await proposed(replica, [request(), request()])
@@ -252,7 +256,7 @@ async def test_another_caller_s_patience_is_its_own() -> None:
 
 
 async def test_another_request_under_the_same_id_is_another_command() -> None:
-    """The state machine refuses it, or not: for another account it is no repetition."""
+    """A request with the same request_id but another content or account is proposed separately."""
     replica = leader()
     calls = await proposed(replica, [request(), request(content=b"other"), request("bob")])
     assert replica.commands_waiting == 3

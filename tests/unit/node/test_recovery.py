@@ -1,4 +1,4 @@
-"""Which replica goes on where a majority is lost: the plan, the map after it, the commands."""
+"""Tests of the recovery plan for a shard that lost its majority, and of the resulting map."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SHARD = 1
 
 
 def replica(node: int, last: int, *, term: int = 3, **more: object) -> pb.SurveyedReplica:
-    """One of a shard of three voters, which hears nobody."""
+    """Return a surveyed replica of a three-voter shard that has no contact with a leader."""
     told = pb.SurveyedReplica(
         group=SHARD,
         replica_id=replica_id(node, 1),
@@ -39,7 +39,7 @@ def replica(node: int, last: int, *, term: int = 3, **more: object) -> pb.Survey
 
 
 def judged(*replicas: pb.SurveyedReplica) -> Lost | None:
-    """What is planned for the shard, when these nodes answer."""
+    """Return the recovery plan for the shard if only the given replicas' nodes respond."""
     told = {
         node: pb.SurveyResponse(
             node_id=node,
@@ -53,27 +53,27 @@ def judged(*replicas: pb.SurveyedReplica) -> Lost | None:
 
 
 def survivor(lost: Lost | None) -> int:
-    """The node that goes on; 0: none."""
+    """Return the node whose copy the plan chooses, or 0 if there is none."""
     assert lost is not None
     return 0 if lost.survivor is None else lost.survivor.replica_id >> 32
 
 
 def test_a_shard_that_can_elect_a_leader_is_left_alone() -> None:
-    """Two of three, or one that says it has a leader."""
+    """No recovery is planned if two of three voters respond, or if one reports a leader."""
     assert judged(replica(1, 10), replica(2, 9)) is None
     assert judged(replica(1, 10, leader=replica_id(2, 1))) is None
 
 
-def test_the_longest_log_goes_on() -> None:
-    """A later term before a higher index; voters without memory count for a log, not for a vote."""
+def test_the_most_up_to_date_log_is_chosen() -> None:
+    """A higher term beats a higher index, and a rejoining voter's log counts but not its vote."""
     assert survivor(judged(replica(1, 10))) == 1
     forgetful = replica(3, 12, amnesic=True)
     assert survivor(judged(replica(1, 10), forgetful)) == 3
     assert survivor(judged(replica(1, 10, term=4), forgetful)) == 1
 
 
-def test_what_is_given_up_and_what_is_known_to_be_kept_is_told() -> None:
-    """Also of a replica that answers and is not chosen."""
+def test_the_plan_reports_what_is_abandoned_and_what_is_known_committed() -> None:
+    """The plan lists the abandoned nodes, including one that responds but is not chosen."""
     lost = judged(replica(1, 10), replica(3, 7, amnesic=True))
     assert lost is not None
     assert lost.given_up == [2, 3]
@@ -82,10 +82,8 @@ def test_what_is_given_up_and_what_is_known_to_be_kept_is_told() -> None:
     assert lost.others == {replica_id(3, 1): 3}
 
 
-def test_an_empty_disk_does_not_go_on() -> None:
-    """Then nothing is left of the shard; nor does a stopped replica of which its node, of release
-    0.3.0, tells no more than that.
-    """
+def test_an_empty_disk_is_not_chosen() -> None:
+    """Neither an empty replica nor a stopped one that release 0.3.0 cannot describe is chosen."""
     assert survivor(judged(replica(1, 1, term=0, amnesic=True))) == 0
     silent = pb.SurveyedReplica(group=SHARD, replica_id=replica_id(1, 1), stopped=True)
     lost = judged(silent)
@@ -95,13 +93,14 @@ def test_an_empty_disk_does_not_go_on() -> None:
 
 
 def aside(node: int, last: int, *, term: int = 3) -> pb.SurveyedReplica:
-    """A copy in the quarantine of a node."""
+    """Return a surveyed copy in the quarantine of a node."""
     return replica(node, last, term=term, copy="quarantine", stopped=True, damage="a bit")
 
 
-def test_the_furthest_copy_goes_on_wherever_it_lies() -> None:
-    """Before a replica that runs, if it has more; at the same place the whole one comes first. All
-    are named, the furthest first.
+def test_the_most_advanced_copy_is_chosen_wherever_it_is() -> None:
+    """A longer quarantined copy beats a running replica, and an intact one wins a tie.
+
+    The plan lists all copies, most advanced first.
     """
     refilling = replica(1, 5, refilling=True, amnesic=True)
     lost = judged(refilling, aside(1, 20), replica(2, 19))
@@ -117,7 +116,7 @@ def test_the_furthest_copy_goes_on_wherever_it_lies() -> None:
 
 
 def test_an_operator_may_choose_another_copy() -> None:
-    """Of those that are told; not one that is not there, or has nothing."""
+    """An operator can choose any listed copy, but not a missing or empty one."""
     told = pb.SurveyResponse(
         node_id=1, replicas=[replica(1, 5)], copies=[aside(1, 20), aside(1, 1, term=0)]
     )
@@ -131,8 +130,8 @@ def test_an_operator_may_choose_another_copy() -> None:
             made.choose(SHARD, node, copy)
 
 
-def test_a_history_that_was_given_up_once_does_not_come_back() -> None:
-    """However long it is: after the shard was forced, this replica missed all that came."""
+def test_an_abandoned_history_is_never_chosen_again() -> None:
+    """A replica from before the shard was forced is not chosen, however long its log is."""
     forced = replica(2, 20)
     forced.replica_id = successor(forced.replica_id)
     forced.configuration.version = FORCED_VERSION
@@ -141,7 +140,7 @@ def test_a_history_that_was_given_up_once_does_not_come_back() -> None:
 
 
 def test_the_meta_group_comes_first_and_silent_nodes_are_named() -> None:
-    """With one node left of three, everything has lost its majority."""
+    """With one of three nodes left, the plan covers every group, starting with the meta group."""
     meta = replica(1, 5)
     meta.group = META_GROUP
     told = {1: pb.SurveyResponse(node_id=1, replicas=[replica(1, 10), meta])}
@@ -150,8 +149,8 @@ def test_the_meta_group_comes_first_and_silent_nodes_are_named() -> None:
     assert made.silent == made.given_up == [2, 3]
 
 
-def test_numbers_that_lost_replicas_may_have_given_are_not_given_again() -> None:
-    """And the epoch is above any that they may have told; recorded twice it is the same."""
+def test_numbers_that_lost_replicas_may_have_assigned_are_not_reused() -> None:
+    """Recording a forced meta group skips epochs, node ids and incarnations, and is idempotent."""
     meta = Meta(first_map(count=3))
     epoch, incarnation = meta.map.epoch, meta.head.next_incarnation
     told = cluster_pb2.Shard(id=META_GROUP, configuration_version=FORCED_VERSION)
@@ -167,7 +166,9 @@ def test_numbers_that_lost_replicas_may_have_given_are_not_given_again() -> None
 
 
 def test_the_controller_records_what_was_forced() -> None:
-    """Of the meta group as such; of a shard like any other change."""
+    """The controller records a forced meta group specially, and a forced shard as a normal
+    change.
+    """
     cluster = seen()
     for group in (META_GROUP, SHARD):
         report = next(

@@ -1,4 +1,4 @@
-"""A node with a damaged file gives its store up, and is filled again by its peers."""
+"""A node with a damaged file abandons its store, and is rebuilt from its peers."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ FOUND_S, REPAIRED_S = 10.0, 40.0
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Files count as settled at once, and repairs are looked after more often."""
+    """Treat files as complete immediately, and run repair rounds more often."""
     monkeypatch.setattr(scrub_files.FileLook.__init__, "__kwdefaults__", {"settled_s": 0.0})
     monkeypatch.setattr(repair, "LOOK_S", 0.2)
 
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """All three are up, and have mail, in tables and blobs too."""
+    """Yield a running cluster of three nodes whose mail is flushed to table and blob files."""
     async with all_up(tmp_path) as found:
         async with found.client() as mail:
             await mail.create_account("alice")
@@ -55,7 +55,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
 
 
 def flip(folder: Path, pattern: str) -> None:
-    """A bit in the middle of the largest such file."""
+    """Flip a bit in the middle of the largest file that matches `pattern`."""
     path = max(folder.glob(pattern), key=lambda each: each.stat().st_size)
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
@@ -64,7 +64,7 @@ def flip(folder: Path, pattern: str) -> None:
 
 
 async def all_there(mail: AsyncClient, number: int) -> None:
-    """Every message, byte for byte, from this node."""
+    """Assert that one node serves every message with its original bytes."""
     replica = replica_id(number, 1)
     where = Consistency.LINEARIZABLE
     page = await mail.list_messages("alice", "INBOX", replica=replica, consistency=where)
@@ -77,8 +77,9 @@ async def all_there(mail: AsyncClient, number: int) -> None:
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("whose", ["leader", "follower"])
 async def test_a_flipped_bit_in_a_table(nodes: Nodes, whose: str) -> None:
-    """The scrub finds it; the node serves nothing from then on, and others lead. Its next start
-    moves the store aside, fills a new one from its peers and then removes the old.
+    """When the scrub finds a flipped bit in a table, the node stops serving and others lead.
+
+    Its next start quarantines the store, rebuilds a new one from its peers and deletes the old one.
     """
     leader = nodes.leader
     broken = leader if whose == "leader" else next(n for n in (1, 2, 3) if n != leader)
@@ -109,8 +110,8 @@ async def test_a_flipped_bit_in_a_table(nodes: Nodes, whose: str) -> None:
 
 @pytest.mark.timeout(120)
 async def test_a_damaged_body_is_never_served(nodes: Nodes) -> None:
-    """Behind every block's checksum: its own tells when it is read, its reader gets an error from
-    here or the body from elsewhere, and the replica is fetched again.
+    """A body that only its own checksum shows to be damaged is not served, and triggers a
+    rebuild.
     """
     broken = next(number for number in (1, 2, 3) if number != nodes.leader)
     store = nodes.store(broken)
@@ -129,9 +130,7 @@ async def test_a_damaged_body_is_never_served(nodes: Nodes) -> None:
 
 @pytest.mark.timeout(120)
 async def test_an_entry_that_is_damaged_before_it_was_applied(nodes: Nodes) -> None:
-    """In the middle of the log, where no start looks: its node serves on, and the replica alone is
-    set aside and fetched again.
-    """
+    """A damaged entry in the middle of a log rebuilds only that replica; the node keeps running."""
     broken = next(number for number in (1, 2, 3) if number != nodes.leader)
     held = nodes.store(broken).load(SHARD).last_index
     await nodes.stop(broken)
@@ -159,7 +158,7 @@ async def test_an_entry_that_is_damaged_before_it_was_applied(nodes: Nodes) -> N
 
 @pytest.mark.timeout(120)
 async def test_check_repair(nodes: Nodes) -> None:
-    """Has all nodes read everything, fetches what is damaged, and ends with 0 once all is whole."""
+    """`check repair` scrubs all nodes, repairs the damage and exits with 0 once all is intact."""
     broken = next(number for number in (1, 2, 3) if number != nodes.leader)
     store = nodes.store(broken)
     key, packed = next(iter(store.bodies(SHARD)))
@@ -179,8 +178,8 @@ async def test_check_repair(nodes: Nodes) -> None:
 
 
 @pytest.mark.timeout(120)
-async def test_nothing_is_given_up_while_too_few_others_are_well(nodes: Nodes) -> None:
-    """A replica that is set aside stays as it is until a majority of peers can fill it again."""
+async def test_nothing_is_discarded_while_too_few_peers_are_healthy(nodes: Nodes) -> None:
+    """A quarantined replica is left untouched until a majority of its peers can rebuild it."""
     await until(lambda: nodes.leader != 0)
     leader = nodes.leader
     broken, gone = [number for number in (1, 2, 3) if number != leader]
@@ -196,9 +195,10 @@ async def test_nothing_is_given_up_while_too_few_others_are_well(nodes: Nodes) -
     await until(nodes.alike)
 
 
-def test_a_sync_that_failed_is_never_made_good_by_a_later_one(tmp_path: Path) -> None:
-    """The kernel may have dropped what it could not write, and says so once: no later flush, write
-    or close of this process touches the disk again (fsyncgate).
+def test_a_failed_sync_is_never_followed_by_another_one(tmp_path: Path) -> None:
+    """After a failed fsync, no later flush, write or close touches the disk.
+
+    The kernel may have dropped the unwritten pages, and reports the error only once.
     """
     store = Store.open(tmp_path, cluster_id="c1", node=1)
     store.create_group(SHARD, replica_id(1, 1), Configuration(1, (replica_id(1, 1),)))

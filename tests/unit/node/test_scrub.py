@@ -1,4 +1,4 @@
-"""The scrub reads all that a node stores, finds what is wrong with it, and goes on where it was."""
+"""The scrub reads everything that a node stores, finds damage and resumes after a restart."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ENTRIES = 40
 
 
 class Scrubbed:
-    """A store with two groups, its scrub, and what that has told."""
+    """A store with two groups, its scrubber, and the damage that the scrubber has reported."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -49,7 +49,7 @@ class Scrubbed:
         self.scrub = self.again()
 
     def again(self) -> Scrub:
-        """As a restart makes it."""
+        """Return a new scrubber for the same store, as a restart would create it."""
         return Scrub(
             self.folder,
             self.store,
@@ -80,13 +80,13 @@ class Scrubbed:
         self.copies_written += 1
 
     def overwrite(self, family: str, key: bytes, value: bytes) -> None:
-        """Behind every checksum but our own."""
+        """Overwrite a row through RocksDB, so that only mailraft's own checksums can detect it."""
         batch = self.store._backend.batch()
         batch.put(family, key, value)
         self.store._backend.write(batch)
 
     def flip(self, pattern: str) -> str:
-        """A bit in the middle of a file, as a disk would."""
+        """Flip a bit in the middle of the largest matching file, and return the file's name."""
         path = max(self.folder.glob(pattern), key=lambda each: each.stat().st_size)
         with path.open("r+b") as file:
             file.seek(path.stat().st_size // 2)
@@ -98,21 +98,23 @@ class Scrubbed:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Files count as settled at once, and what looks wrong is looked at again at once."""
+    """Treat files as complete immediately, and recheck suspicious files without a delay."""
     monkeypatch.setattr(scrubbing, "AGAIN_S", 0.01)
     monkeypatch.setattr(scrub_files.FileLook.__init__, "__kwdefaults__", {"settled_s": 0.0})
 
 
 @pytest.fixture
 async def it(tmp_path: Path) -> AsyncIterator[Scrubbed]:
-    """Two groups, all in tables and blobs."""
+    """Yield a store with two groups whose data is flushed to table and blob files."""
     scrubbed = Scrubbed(tmp_path)
     yield scrubbed
     scrubbed.store.close()
 
 
-async def test_a_whole_store_is_read_to_its_end(it: Scrubbed) -> None:
-    """Nothing is found, and it is told when, and how much was read: files and rows."""
+async def test_an_intact_store_is_read_completely(it: Scrubbed) -> None:
+    """A pass over an intact store finds nothing, and records its time and the bytes that it
+    read.
+    """
     await it.scrub.run_pass()
     assert (it.files, it.replicas) == ([], {})
     state = it.scrub.state
@@ -124,7 +126,9 @@ async def test_a_whole_store_is_read_to_its_end(it: Scrubbed) -> None:
 
 @pytest.mark.parametrize("pattern", ["db/*.sst", "db/*.blob", "db/*.log", "db/MANIFEST-*"])
 async def test_a_bit_that_changes_in_a_file_is_found(it: Scrubbed, pattern: str) -> None:
-    """Between two passes, while the store is open and has what it needs in memory."""
+    """A bit that flips between two passes is found, although RocksDB serves the data from
+    memory.
+    """
     it.store.write([append(command(ENTRIES))])
     it.store.flush()
     await it.scrub.run_pass()
@@ -135,16 +139,16 @@ async def test_a_bit_that_changes_in_a_file_is_found(it: Scrubbed, pattern: str)
     assert it.scrub.state.errors > 0
 
 
-async def test_what_was_seen_before_a_restart_counts(it: Scrubbed) -> None:
-    """A table is compared with what it was then."""
+async def test_file_hashes_survive_a_restart(it: Scrubbed) -> None:
+    """After a restart, a file is compared with the hash that was recorded before it."""
     await it.scrub.run_pass()
     name = it.flip("db/*.blob")
     await it.again().run_pass()
     assert name in it.files[0]
 
 
-async def test_a_damaged_body_concerns_its_replica_alone(it: Scrubbed) -> None:
-    """Its own checksum tells, where no block's does."""
+async def test_a_damaged_body_affects_only_its_replica(it: Scrubbed) -> None:
+    """A body that fails its own checksum is reported for its replica, not as file damage."""
     key = keys.body(GROUP, 1, 5, 0)
     packed = it.store.body(GROUP, 5, 0)
     assert packed is not None
@@ -154,8 +158,8 @@ async def test_a_damaged_body_concerns_its_replica_alone(it: Scrubbed) -> None:
     assert not it.files
 
 
-async def test_a_damaged_entry_concerns_its_replica_alone(it: Scrubbed) -> None:
-    """Of the log."""
+async def test_a_damaged_entry_affects_only_its_replica(it: Scrubbed) -> None:
+    """A damaged log entry is reported only for the replica whose log contains it."""
     key = keys.log_entry(OTHER, 9)
     record = it.store._backend.get(keys.LOG, key)
     assert record is not None
@@ -164,8 +168,8 @@ async def test_a_damaged_entry_concerns_its_replica_alone(it: Scrubbed) -> None:
     assert list(it.replicas) == [OTHER]
 
 
-async def test_a_replica_that_stopped_itself_is_looked_through_at_once(it: Scrubbed) -> None:
-    """And once: it may have stopped for another reason."""
+async def test_a_stopped_replica_is_checked_immediately(it: Scrubbed) -> None:
+    """A stopped replica is checked once only, because it may have stopped for another reason."""
     key = keys.log_entry(GROUP, 9)
     record = it.store._backend.get(keys.LOG, key)
     assert record is not None
@@ -181,7 +185,7 @@ async def test_a_replica_that_stopped_itself_is_looked_through_at_once(it: Scrub
 async def test_a_replica_that_stops_itself_does_not_wait_for_a_pass(
     it: Scrubbed, monkeypatch: pytest.MonkeyPatch, during: str
 ) -> None:
-    """That may take hours, and nobody fetches the replica before it was looked through."""
+    """A replica that stops during a pass is checked at once, because its repair depends on that."""
     looked: list[GroupId] = []
 
     async def look_through(group: GroupId) -> None:
@@ -195,8 +199,8 @@ async def test_a_replica_that_stops_itself_does_not_wait_for_a_pass(
     assert looked == ([OTHER, GROUP, OTHER] if during == "files" else [GROUP, OTHER, OTHER])
 
 
-async def test_a_pass_goes_on_where_it_was(it: Scrubbed, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A restart in the middle looks at what is left, and ends that pass."""
+async def test_an_interrupted_pass_resumes(it: Scrubbed, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a restart, the scrub checks only the remaining groups and completes the pass."""
     looked: list[GroupId] = []
     look_through = Scrub.look_through
 
@@ -220,16 +224,16 @@ async def test_a_pass_goes_on_where_it_was(it: Scrubbed, monkeypatch: pytest.Mon
     assert not again._is_due()
 
 
-async def test_its_own_notes_may_be_damaged(it: Scrubbed) -> None:
-    """Then it begins anew."""
+async def test_a_damaged_progress_file_is_ignored(it: Scrubbed) -> None:
+    """The scrub starts from the beginning if its own progress file is damaged."""
     await it.scrub.run_pass()
     assert load(it.folder / SCRUB_FILE).completed_ms
     it.flip(SCRUB_FILE)
     assert load(it.folder / SCRUB_FILE).completed_ms == 0
 
 
-async def test_a_copy_of_what_is_in_memory_is_written_again(it: Scrubbed) -> None:
-    """It costs nobody anything else."""
+async def test_a_damaged_file_that_is_also_in_memory_is_rewritten(it: Scrubbed) -> None:
+    """A damaged copy of in-memory data is rewritten, without failing the store."""
     (it.folder / "copy").write_text("the map")
     await it.scrub.run_pass()
     it.flip("copy")

@@ -1,4 +1,4 @@
-"""The bytes of mail that each shard has, as its node counts them."""
+"""Tests of how a node counts the bytes of mail in each shard."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mailraft.node.engine import keys
 
 
 def shard(*sizes: int) -> DictView:
-    """With accounts of these sizes, and rows of their mail behind each."""
+    """Return a shard view with accounts of the given sizes, each followed by message rows."""
     view = DictView()
     for number, size in enumerate(sizes):
         prefix = keys.account_prefix(number % 7, b"user%d" % number)
@@ -22,7 +22,7 @@ def shard(*sizes: int) -> DictView:
 
 
 def test_all_accounts_are_counted_in_steps() -> None:
-    """A large shard takes some, and small ones beside it none of their own."""
+    """A large shard takes several steps to count, and small shards share a step."""
     shards = {0: DictView(), 1: shard(10, 20), 2: shard(*range(2 * ACCOUNTS_A_STEP)), 7: shard()}
     sizes = ShardSizes(shards.__getitem__)
     sizes.count(shards)
@@ -33,7 +33,7 @@ def test_all_accounts_are_counted_in_steps() -> None:
 
 
 def test_shards_come_and_go() -> None:
-    """One that is here no more is not told, and what is counted follows the mail."""
+    """A removed shard is no longer reported, and a size follows changes to its shard."""
     shards = {1: shard(10), 2: shard(20)}
     sizes = ShardSizes(shards.__getitem__)
     sizes.count(shards)

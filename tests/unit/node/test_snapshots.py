@@ -1,4 +1,4 @@
-"""Snapshots between real nodes in one process: gRPC, RocksDB, consensus, and their failures."""
+"""Snapshot transfers between real nodes in one process, with gRPC, RocksDB and failures."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SMALL = Settings(compaction=CompactionLimits(entries_max=8, follower_bytes_max=1
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """All three are up, and one leads."""
+    """Yield a running cluster of three nodes with an elected leader."""
     found = Nodes(tmp_path, SMALL)
     for number in (1, 2, 3):
         await found.start(number)
@@ -38,7 +38,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
 
 
 async def leave_behind(nodes: Nodes, *, messages: int = 40, size_bytes: int = 20_000) -> int:
-    """A follower is down while the others compact their logs past it; answers its number."""
+    """Stop a follower until the others have compacted past its log, and return its number."""
     async with nodes.client() as mail:
         await mail.create_account("alice")
         await mail.deliver(b"Subject: first\r\n\r\n", to=["alice"])
@@ -58,7 +58,9 @@ async def leave_behind(nodes: Nodes, *, messages: int = 40, size_bytes: int = 20
 async def test_a_follower_below_the_log_is_caught_up(
     nodes: Nodes, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It gets a snapshot, is equal afterwards, takes entries again, and serves what it was sent."""
+    """A follower behind the leader's log gets a snapshot, then receives entries and serves
+    reads.
+    """
     behind = await leave_behind(nodes)
     await nodes.start(behind)
     await until(nodes.alike)
@@ -81,10 +83,10 @@ async def test_a_follower_below_the_log_is_caught_up(
 
 
 @pytest.mark.timeout(120)
-async def test_a_stream_that_breaks_is_gone_on_with(
+async def test_an_interrupted_transfer_is_resumed(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The second stream begins where the first ended, and nothing is read twice."""
+    """A second stream resumes the same snapshot where the first one ended."""
     behind = await leave_behind(nodes, messages=60, size_bytes=60_000)
     offers: list[int] = []
     sent: list[int] = []
@@ -111,10 +113,10 @@ async def test_a_stream_that_breaks_is_gone_on_with(
 
 
 @pytest.mark.timeout(120)
-async def test_damage_on_the_way_is_refused_and_tried_again(
+async def test_a_snapshot_damaged_in_transit_is_rejected_and_resent(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A flipped bit in the stream never becomes a replica; a fresh snapshot does."""
+    """A snapshot with a flipped bit is never installed, and a new snapshot replaces it."""
     behind = await leave_behind(nodes)
     take = snapshot_receiver.pack_from_wire
     damaged: list[int] = []
@@ -134,8 +136,10 @@ async def test_damage_on_the_way_is_refused_and_tried_again(
 
 
 @pytest.mark.timeout(120)
-async def test_what_is_offered_wrongly_is_refused(nodes: Nodes) -> None:
-    """Another cluster, another replica, no offer, or what is held already: nothing is burnt."""
+async def test_a_misaddressed_offer_is_rejected(nodes: Nodes) -> None:
+    """An offer for another cluster, node or replica is rejected; an obsolete one completes at
+    once.
+    """
     follower = next(number for number in nodes.running if number != nodes.leader)
     replica = next(iter(nodes.running[follower].replicas())).replica
     good = snapshot_pb2.SnapshotOffer(
@@ -173,8 +177,8 @@ async def test_what_is_offered_wrongly_is_refused(nodes: Nodes) -> None:
         assert found.reason
 
 
-def test_a_feed_resumes_at_what_is_held() -> None:
-    """Packs are kept until they are acknowledged, and no longer."""
+def test_a_feed_resumes_after_the_acknowledged_packs() -> None:
+    """Packs are buffered until they are acknowledged, and no longer."""
 
     class Source:
         totals = None
@@ -197,8 +201,8 @@ def test_a_feed_resumes_at_what_is_held() -> None:
 
 
 @pytest.mark.timeout(120)
-async def test_a_node_on_an_empty_folder_is_rebuilt_by_its_peers(nodes: Nodes) -> None:
-    """Faults, row 17: under its old name it votes only when it holds what the leader held."""
+async def test_a_node_with_an_empty_directory_is_rebuilt_by_its_peers(nodes: Nodes) -> None:
+    """A node that lost its data directory catches up from its leader, and then votes again."""
     lost = await leave_behind(nodes)
     shutil.rmtree(nodes.folder(lost))
     await nodes.start(lost)
@@ -213,10 +217,10 @@ async def test_a_node_on_an_empty_folder_is_rebuilt_by_its_peers(nodes: Nodes) -
 
 
 @pytest.mark.timeout(120)
-async def test_a_replica_with_a_damaged_log_steps_aside(
+async def test_a_replica_with_a_damaged_log_is_quarantined(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Faults, row 7: it neither votes nor serves, and says so; the other two go on."""
+    """A replica with a damaged log logs that and stops serving; the other two continue."""
     async with nodes.client() as mail:
         await mail.create_account("alice")
     await until(nodes.alike)

@@ -1,4 +1,4 @@
-"""A node is put together in stages, and taken apart in the reverse order wherever that stops."""
+"""A node that fails at any stage of its startup releases everything that it has opened."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mailraft.wire.credentials import Insecure
 
 
 def new_node(folder: Path, port: int = 0) -> NodeServer:
-    """The only one of its cluster."""
+    """Return a node that is the only member of its cluster."""
     only = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:1", weight_milli=1000)
     found = mapfile.make([only], 1)
     found.cluster_id = "c1"
@@ -31,7 +31,7 @@ def new_node(folder: Path, port: int = 0) -> NodeServer:
 
 
 async def serves(folder: Path) -> None:
-    """Another node can open the folder at once: nothing was left open, and no lock."""
+    """Assert that a new node can open a data directory immediately and become the leader."""
     node = new_node(folder)
     await node.start()
     async with asyncio.timeout(10):
@@ -41,7 +41,7 @@ async def serves(folder: Path) -> None:
 
 
 async def test_a_port_that_is_taken(tmp_path: Path) -> None:
-    """The node does not serve, and leaves its folder closed."""
+    """A node whose port is in use fails to start, and leaves its data directory closed."""
     taken = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0)
     async with taken:
         port = taken.sockets[0].getsockname()[1]
@@ -53,7 +53,7 @@ async def test_a_port_that_is_taken(tmp_path: Path) -> None:
 async def test_replicas_that_cannot_be_opened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There is no node then, and what was opened before them is closed."""
+    """If opening the replicas fails, the constructor raises and closes the store."""
 
     def broken(_: Hosting) -> None:
         raise RuntimeError("for a test")

@@ -1,4 +1,4 @@
-"""Background work keeps to its rate, and steps back while callers wait."""
+"""Background work keeps to its rate limit, and slows down while the event loop lags."""
 
 import asyncio
 import itertools
@@ -13,14 +13,14 @@ MIB = 1 << 20
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """Seconds that were slept, on a clock that only sleeping moves."""
+    """Return the list of sleep durations, on a fake clock that only sleeping advances."""
     slept: list[float] = []
 
     async def sleep(seconds: float) -> None:
         slept.append(seconds)
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
-    # The module's own clock alone: the event loop keeps the real one.
+    # Only the module's clock is replaced; the event loop keeps the real one.
     monkeypatch.setattr(
         "mailraft.node.common.throttle.time", SimpleNamespace(monotonic=lambda: sum(slept))
     )
@@ -37,10 +37,10 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
         (10_000 * LATE_MS_FREE, 1 / SHARE_MIN),
     ],
 )
-async def test_the_later_the_loop_the_slower_and_it_always_goes_on(
+async def test_more_lag_lowers_the_rate_down_to_a_floor(
     clock: list[float], late_ms: float, times: float
 ) -> None:
-    """Lateness that callers notice costs background work its rate, down to a floor."""
+    """Event loop lag reduces the rate of background work, but never below a minimum."""
     throttle = Throttle(lambda: late_ms, MIB)
     for _ in range(4):
         await throttle.spent(MIB // 4)
@@ -48,7 +48,7 @@ async def test_the_later_the_loop_the_slower_and_it_always_goes_on(
 
 
 async def test_it_is_at_full_rate_again_once_the_loop_is_on_time(clock: list[float]) -> None:
-    """Each step goes by how late the loop is then."""
+    """Each step uses the current lag, so the full rate returns as soon as the lag is gone."""
     late_ms = itertools.chain([LATE_MS_FREE * 4], itertools.repeat(0.0))
     throttle = Throttle(lambda: next(late_ms), MIB)
     for _ in range(3):
@@ -58,12 +58,12 @@ async def test_it_is_at_full_rate_again_once_the_loop_is_on_time(clock: list[flo
 
 @pytest.mark.parametrize("asked", [0, 10 * BYTES_PER_S])
 async def test_nobody_gets_more_than_the_limit_of_the_node(clock: list[float], asked: int) -> None:
-    """A caller may ask for less, never for more."""
+    """A caller can request a lower rate than the node's limit, but not a higher one."""
     await Throttle(lambda: 0.0, asked).spent(BYTES_PER_S)
     assert sum(clock) == pytest.approx(1.0)
 
 
 async def test_many_small_rows_are_paced_by_their_number(clock: list[float]) -> None:
-    """What costs turns of the loop rather than bytes is limited too."""
+    """Work on many small rows is limited by their number as well as by their size."""
     await Throttle(lambda: 0.0).spent(size_bytes=10, rows=500, rows_per_s=1_000)
     assert sum(clock) == pytest.approx(0.5)

@@ -1,4 +1,4 @@
-"""When a log is compacted, and up to where."""
+"""Tests of when and how far a log is compacted."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def through(
     applied: int | None = None,
     needed: Sequence[int] = (),
 ) -> int | None:
-    """The verdict under LIMITS."""
+    """Return the index through which a log would be compacted under LIMITS."""
     return compact_through(
         sizes,
         base_index=base,
@@ -32,7 +32,7 @@ def through(
 
 
 def log_of(count: int, size_bytes: int) -> LogSizes:
-    """Entries 2 to count + 1, all of one size."""
+    """Return the sizes of a log with `count` entries of equal size, starting at index 2."""
     sizes = LogSizes(1, 1, 0)
     for index in range(2, count + 2):
         sizes.add(index, size_bytes)
@@ -40,32 +40,32 @@ def log_of(count: int, size_bytes: int) -> LogSizes:
 
 
 def test_a_log_within_its_limits_stays() -> None:
-    """Neither many entries nor many bytes: nothing is written."""
+    """A log below both the entry limit and the byte limit is not compacted."""
     assert through(log_of(1_000, 100), 1_001) is None
     assert through(log_of(10, 10_000), 11) is None
 
 
 def test_many_entries_are_cut_to_half() -> None:
-    """By count: the later half stays for followers that fall a little behind."""
+    """A log over the entry limit keeps its newer half, for followers that lag slightly."""
     assert through(log_of(1_001, 10), 1_002) == 502
 
 
 def test_many_bytes_are_cut_to_half() -> None:
-    """By bytes: large entries count for what they are."""
+    """A log over the byte limit is compacted to at most half of that limit."""
     found = through(log_of(200, 1_000), 201)
     assert found is not None
     assert 101 <= found <= 201
     assert 201 - found <= 50
 
 
-def test_what_is_not_applied_stays() -> None:
-    """An entry that is not applied is nowhere but in the log."""
+def test_unapplied_entries_are_kept() -> None:
+    """An unapplied entry is never compacted, because it exists only in the log."""
     assert through(log_of(2_000, 10), 2_001, applied=300) == 300
     assert through(log_of(2_000, 10), 2_001, applied=1) is None
 
 
 def test_a_connected_follower_keeps_what_it_lacks() -> None:
-    """Up to a cap: past it the follower gets a snapshot, and the log is bounded all the same."""
+    """Entries that a connected follower needs are kept, up to a limit that bounds the log."""
     assert through(log_of(2_000, 10), 2_001, needed=(2_001, 700)) == 700
     assert through(log_of(2_000, 10), 2_001, needed=(2_001, 1)) is None
     capped = through(log_of(2_000, 1_000), 2_001, needed=(1,))
@@ -73,8 +73,8 @@ def test_a_connected_follower_keeps_what_it_lacks() -> None:
     assert 1_590 <= capped <= 1_670
 
 
-def test_a_little_is_not_worth_a_write() -> None:
-    """A follower that moves on slowly does not cause a compaction an entry."""
+def test_a_small_compaction_is_skipped() -> None:
+    """A follower that advances slowly does not cause one compaction per entry."""
     sizes = log_of(2_000, 10)
     assert through(sizes, 2_001, needed=(100,)) is None
     assert through(sizes, 2_001, needed=(130,)) == 130
@@ -82,7 +82,9 @@ def test_a_little_is_not_worth_a_write() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_sizes_follow_the_log(seed: int) -> None:
-    """However it grows, is cut and compacted: the sum is exact to within a run of entries."""
+    """The size estimate stays accurate to about one run across appends, truncation and
+    compaction.
+    """
     draw = Random(seed)
     sizes, kept, base = LogSizes(1, 1, 0), dict[int, int](), 1
     last = 1
@@ -112,7 +114,7 @@ def test_sizes_follow_the_log(seed: int) -> None:
 
 
 def test_an_estimated_log_is_taken_to_be_even() -> None:
-    """What is known at a start is enough to cut it about in half."""
+    """The total size known at startup is enough to find the middle of the log."""
     sizes = LogSizes(100, 1_100, 200_000)
     assert sizes.size_bytes == 200_000
     assert 590 <= sizes.index_leaving(100_000) <= 670

@@ -1,7 +1,7 @@
-"""What pysyncobj does, uncorrected: why each correction is there.
+"""Demonstrates the defects of uncorrected pysyncobj, which justify each correction.
 
-`Bare` is pysyncobj's own SyncObj on a journal in memory; nothing of ours stands in between. When
-one of these fails after an upgrade, the fault was mended upstream, and a correction can go.
+`BareRaft` is pysyncobj's own SyncObj on an in-memory journal. If one of these tests fails after an
+upgrade, the defect was fixed upstream and its correction can be removed.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from mailraft.node.consensus.settings import Settings
 
 
 class NoLog:
-    """A LogReader of an empty log: everything is in the journal's tail."""
+    """A LogReader for an empty stored log; all entries are in the journal's tail."""
 
     def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
         return ()
@@ -45,7 +45,7 @@ class NoLog:
 
 
 class Bare(Raft):
-    """pysyncobj with all its own methods back, replica 1 of `voters`."""
+    """Replica 1 of a group of `voters` voters, with pysyncobj's original methods restored."""
 
     def __init__(self, voters: int) -> None:
         surroundings.enter(0.0, Random(1))
@@ -57,10 +57,12 @@ class Bare(Raft):
     for name in REPLACED:
         locals()[name] = getattr(SyncObj, name)
 
-    def _SyncObj__doApplyCommand(self, index: int) -> int:  # its own would unpickle here
+    # The original method would unpickle the command.
+    def _SyncObj__doApplyCommand(self, index: int) -> int:
         return index
 
-    def _SyncObj__sendAppendEntries(self) -> None:  # its own measures entries
+    # The original method needs the serialized size of the entries.
+    def _SyncObj__sendAppendEntries(self) -> None:
         for node in self.other_nodes:
             self.next_index[node] = self.journal.last_index + 1
 
@@ -79,12 +81,12 @@ class Bare(Raft):
 
 
 def entry(index: int, term: int) -> tuple[Entry, int, int]:
-    """As pysyncobj has entries in its messages."""
+    """Return a log entry in the form that pysyncobj's messages use."""
     return (Entry(index, term, EntryKind.COMMAND, b"x"), index, term)
 
 
 def test_an_append_removes_entries_that_match() -> None:
-    """A message that arrives again deletes what follows prevLogIdx, matching or not."""
+    """In pysyncobj, a duplicated append deletes everything after prevLogIdx, even if it matches."""
     bare = Bare(3)
     append = {
         "term": 1,
@@ -106,7 +108,7 @@ def test_an_append_removes_entries_that_match() -> None:
 
 
 def test_an_acknowledgement_moves_next_index_back() -> None:
-    """What is in flight behind the acknowledged entry is sent again."""
+    """In pysyncobj, an acknowledgement causes the later entries in flight to be sent again."""
     bare = Bare(3)
     bare.become_leader()
     for _ in range(5):
@@ -119,7 +121,7 @@ def test_an_acknowledgement_moves_next_index_back() -> None:
 
 
 def test_an_acknowledgement_has_no_term() -> None:
-    """One from any older term counts."""
+    """In pysyncobj, an acknowledgement from any earlier term counts."""
     bare = Bare(3)
     bare.become_leader()
     bare.hears(2, "next_node_idx", next_node_idx=3, reset=False, success=True)
@@ -127,19 +129,20 @@ def test_an_acknowledgement_has_no_term() -> None:
 
 
 def test_a_single_voter_commits_before_its_flush() -> None:
-    """The leader's own log counts as stored at once."""
+    """In pysyncobj, the leader's own log counts as durable immediately."""
     bare = Bare(1)
     bare.election_deadline = -1.0
-    bare._SyncObj__raftState = CANDIDATE  # connectedToAnyone() is never true for one node
+    bare._SyncObj__raftState = CANDIDATE  # connectedToAnyone() is never true for a single node.
     bare.set_term(1, 1)
     bare._SyncObj__onBecomeLeader()
     bare.at(1.0)
     assert bare.commit_index == bare.journal.last_index
-    assert bare.journal.take_writes()  # ... and here is what was not even handed to the disk
+    # These committed writes have not even been passed to the disk.
+    assert bare.journal.take_writes()
 
 
 def test_a_vote_counts_as_often_as_it_arrives() -> None:
-    """One voter of five makes a leader by answering twice."""
+    """In pysyncobj, one voter of five can elect a leader by replying twice."""
     bare = Bare(5)
     bare.at(10.0)
     for _ in range(2):
@@ -147,8 +150,8 @@ def test_a_vote_counts_as_often_as_it_arrives() -> None:
     assert bare.role == LEADER
 
 
-def test_a_stranger_has_a_vote() -> None:
-    """So does a node that is no member."""
+def test_a_non_member_has_a_vote() -> None:
+    """In pysyncobj, the vote of a node that is not a member counts."""
     bare = Bare(3)
     bare.at(10.0)
     bare.hears(99, "response_vote", term=bare.term)
@@ -156,7 +159,7 @@ def test_a_stranger_has_a_vote() -> None:
 
 
 def test_a_higher_term_deposes_a_healthy_leader() -> None:
-    """A node that was cut off and timed out alone is enough."""
+    """In pysyncobj, one partitioned node that timed out can depose a healthy leader."""
     bare = Bare(3)
     bare.become_leader()
     bare.hears(3, "request_vote", term=bare.term + 5, last_log_index=1, last_log_term=0)
@@ -164,7 +167,9 @@ def test_a_higher_term_deposes_a_healthy_leader() -> None:
 
 
 def test_a_lower_term_gets_no_answer() -> None:
-    """A leader whose term is too low never hears that it is."""
+    """In pysyncobj, a leader with a stale term gets no reply, so it never learns of the new
+    term.
+    """
     bare = Bare(3)
     bare.set_term(9, None)
     bare.outbox.take()
@@ -173,12 +178,12 @@ def test_a_lower_term_gets_no_answer() -> None:
 
 
 def test_a_leader_alone_leads_for_half_a_minute() -> None:
-    """As pysyncobj comes."""
+    """By default, pysyncobj lets an isolated leader stay in office for 30 seconds."""
     assert SyncObjConf().leaderFallbackTimeout == 30.0
 
 
-def test_a_transfer_needs_a_silent_moment() -> None:
-    """With one entry on its way it is refused."""
+def test_a_transfer_needs_an_idle_moment() -> None:
+    """pysyncobj rejects a leadership transfer while any entry is in flight."""
     bare = Bare(3)
     bare.become_leader()
     refused: list[object] = []
@@ -188,6 +193,6 @@ def test_a_transfer_needs_a_silent_moment() -> None:
 
 @pytest.mark.parametrize("name", ["addNodeToCluster", "removeNodeFromCluster"])
 def test_membership_is_out_of_reach(name: str) -> None:
-    """Its membership commands are pickles; here they cannot be made."""
+    """pysyncobj's membership commands are pickles, so they cannot be created in mailraft."""
     with pytest.raises(Exception, match=r"disabled|which mailraft disables"):
         getattr(Bare(3), name)(Node(4))

@@ -1,4 +1,4 @@
-"""What follows from a flush or an acknowledgement without a turn of consensus."""
+"""Many flushes and acknowledgements are processed without a Raft step of their own."""
 
 from tests.sim.disk import SimDisk
 
@@ -10,7 +10,7 @@ GROUP, NODES = 1, (1, 2, 3)
 
 
 class Round:
-    """Three hosts. The leader has sent an entry, and nobody has flushed it."""
+    """Three Raft hosts, at the moment when the leader has sent an entry that nobody has flushed."""
 
     def __init__(self):
         self.now, self.hosts = 100.0, {}
@@ -54,8 +54,8 @@ class Round:
         return self.status(self.leader).commit_index == self.status(self.leader).last_index
 
 
-def test_an_entry_takes_four_turns():
-    """One of each replica to write it, and one of the leader to commit it."""
+def test_an_entry_takes_four_steps():
+    """An entry takes one step per replica to write it, and one on the leader to commit it."""
     it = Round()
     assert it.flush(it.leader) == []
     first, second = map(it.acknowledgement, it.followers)
@@ -65,8 +65,8 @@ def test_an_entry_takes_four_turns():
     assert it.hosts[it.leader].can_wait(second.frame)
 
 
-def test_a_flush_that_makes_the_majority_takes_a_turn():
-    """The leader's disk was slower than a follower's."""
+def test_a_flush_that_completes_the_majority_takes_a_step():
+    """If the leader's flush is what commits an entry, a step follows it."""
     it = Round()
     it.step(it.leader, it.acknowledgement(it.followers[0]))
     assert not it.is_committed()

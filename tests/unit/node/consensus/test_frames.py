@@ -1,4 +1,4 @@
-"""What waits for the disk is of a replica that is still there."""
+"""Envelopes that wait for a flush are dropped when their replica is removed."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ from mailraft.internal.v1 import raft_pb2
 from mailraft.node.consensus.frames import AwaitingFlush
 
 
-def test_what_a_replica_would_have_acknowledged_goes_with_it() -> None:
-    """One that begins again has the same id and an empty log: what it held before may not be told
-    of as durable, once the disk is done. Its neighbours' messages leave in their order.
+def test_the_pending_envelopes_of_a_removed_replica_are_dropped() -> None:
+    """A removed replica's pending envelopes are dropped, and those of other groups keep their
+    order.
+
+    A recreated replica has the same id and an empty log, so it must not acknowledge the old
+    entries.
     """
     awaiting = AwaitingFlush()
     for sequence, group in enumerate((7, 8, 7, 8, 9), 1):

@@ -1,4 +1,4 @@
-"""What happens to one group of a node is not its neighbours' business."""
+"""A failure of one group on a node does not affect the other groups."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ REPLICA = replica_id(1, 1)
 
 
 class Node:
-    """Alone in two groups, each with entries in its log that are not applied yet."""
+    """A node that is the only voter of two groups, each with unapplied log entries."""
 
     def __init__(self, settings: Settings | None = None) -> None:
         self.disk, self.host = SimDisk(), Host(1, seed=1, settings=settings)
@@ -45,12 +45,12 @@ class Node:
             self.disk.write([SaveHardState(group, HardState(1)), AppendEntries(group, entries)])
 
     def start(self) -> None:
-        """With what is on disk."""
+        """Start both replicas from their state on disk."""
         for group in (DAMAGED, WHOLE):
             self.host.add_group(self.now, group, self.disk.load(group), self.disk.log(group))
 
     def live(self, *each_time: Event) -> None:
-        """Time for an election, and for what follows from it."""
+        """Run enough steps for an election and for applying the committed entries."""
         for _ in range(30):
             self.now += 0.05
             ready = self.host.step(self.now, [*self._inbox, *each_time], self._durable)
@@ -67,7 +67,9 @@ class Node:
         self._inbox.append(AppliedUpTo(committed.group, committed.entries[-1].index))
 
     def check_neighbour(self) -> None:
-        """One replica stopped, for what is on its disk; the other has applied all there is."""
+        """Assert that the damaged replica has stopped, and that the other has applied
+        everything.
+        """
         [stopped] = self.stopped
         assert stopped.group == DAMAGED
         assert "LogCorruptError" in stopped.reason
@@ -75,8 +77,8 @@ class Node:
         assert self.host.groups() == (WHOLE,)
 
 
-def test_damage_met_where_entries_are_handed_on_stops_one_replica() -> None:
-    """In the middle of the log, where no start looks: nothing of it is applied."""
+def test_damage_found_while_reading_committed_entries_stops_one_replica() -> None:
+    """A damaged entry in the middle of a log stops that replica before anything is applied."""
     node = Node()
     node.disk.flip_bit(keys.LOG, keys.log_entry(DAMAGED, 4), bit=72)
     node.start()
@@ -85,8 +87,8 @@ def test_damage_met_where_entries_are_handed_on_stops_one_replica() -> None:
     assert node.applied[DAMAGED] == []
 
 
-def test_damage_met_where_a_question_is_answered_stops_one_replica() -> None:
-    """Whoever asks for other members has the leader look at an entry that was applied long ago."""
+def test_damage_found_during_a_membership_change_stops_one_replica() -> None:
+    """A membership change that reads a damaged, already applied entry stops only that replica."""
     node = Node()
     node.disk.write([ApplyWrite(DAMAGED, 4, 1, ())])
     node.start()
@@ -95,9 +97,10 @@ def test_damage_met_where_a_question_is_answered_stops_one_replica() -> None:
     node.check_neighbour()
 
 
-def test_what_an_earlier_life_applied_is_not_taken_for_applied() -> None:
-    """A replica that takes the place of another gets the word that was under way to that one: it
-    still hands on no entry before the one in front of it is applied.
+def test_the_applied_index_of_an_earlier_incarnation_is_ignored() -> None:
+    """A replica ignores an AppliedUpTo event that was meant for the replica that it replaced.
+
+    It still releases no entry before the previous one has been applied.
     """
     node = Node(Settings(apply_bytes=1))
     node.start()
@@ -108,6 +111,7 @@ def test_what_an_earlier_life_applied_is_not_taken_for_applied() -> None:
         node.now += 0.05
         ready = node.host.step(node.now, inbox, durable)
         node.disk.write(ready.writes)
-        inbox, durable = [AppliedUpTo(WHOLE, 0)], ready.sequence  # gives it a turn
+        # This event makes the group take a step.
+        inbox, durable = [AppliedUpTo(WHOLE, 0)], ready.sequence
         handed_on += [each.entries[0].index for each in ready.committed if each.group == WHOLE]
     assert handed_on == [2]

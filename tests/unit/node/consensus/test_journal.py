@@ -1,4 +1,4 @@
-"""The journal's tail: what it may let go, and when."""
+"""Tests of when the journal drops entries from its in-memory tail, and of its durable index."""
 
 from __future__ import annotations
 
@@ -20,23 +20,25 @@ from mailraft.node.consensus.journal import Journal
 
 
 class Disk:
-    """A LogReader that has what was carried out, and nothing else."""
+    """A LogReader that contains only the entries whose writes have been executed."""
 
     def __init__(self) -> None:
         self.rows: dict[int, Entry] = {}
 
     def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
-        """Those that are there."""
+        """Return the stored entries from `first` to `last`."""
         return [self.rows[index] for index in range(first, last + 1) if index in self.rows]
 
     def term(self, index: int) -> int | None:
-        """Of one that is there."""
+        """Return the term of a stored entry, or None."""
         return self.rows[index].term if index in self.rows else None
 
 
-def test_what_is_not_written_yet_is_kept_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A turn reads what is committed before its writes are taken, and so carried out: a follower
-    that gets large entries, committed already, must find them all.
+def test_unwritten_entries_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Entries stay in the tail until their writes are taken, even if the tail is over its limit.
+
+    A step reads committed entries before its writes are executed, so a follower that receives large
+    committed entries must find them all in memory.
     """
     monkeypatch.setattr(journal_module, "TAIL_BYTES_MAX", 1_000)
     disk = Disk()
@@ -53,12 +55,12 @@ def test_what_is_not_written_yet_is_kept_in_memory(monkeypatch: pytest.MonkeyPat
         for write in journal.take_writes():
             assert isinstance(write, AppendEntries)
             disk.rows.update((each.index, each) for each in write.entries)
-        assert len(journal._tail) == 1, "what is written is let go"
+        assert len(journal._tail) == 1, "written entries are dropped from the tail"
         first += 5
 
 
-def test_what_replaces_removed_entries_is_not_on_disk_before_its_own_flush() -> None:
-    """The index up to which the log is durable goes back with the log, for writes under way too."""
+def test_replacement_entries_are_not_durable_before_their_own_flush() -> None:
+    """Truncating the log lowers the durable index, also for writes that are still pending."""
     base = LogBase(1, 0, Configuration(1, (1 << 32 | 1,)))
     journal = Journal(1, StoredLog(1 << 32 | 1, base, HardState(), 1, 0, 1), Disk())
 
@@ -76,6 +78,6 @@ def test_what_replaces_removed_entries_is_not_on_disk_before_its_own_flush() -> 
     append(range(3, 9), term=2, sequence=3)
     assert journal.durable_index == 2
     journal.on_durable(2)
-    assert journal.durable_index == 2, "what it wrote is gone"
+    assert journal.durable_index == 2, "the entries of this write were truncated"
     journal.on_durable(3)
     assert journal.durable_index == 8

@@ -1,4 +1,4 @@
-"""pysyncobj as mailraft needs it: the version, the names, and what is put out of its reach."""
+"""The installed pysyncobj has the version, private names and globals that mailraft relies on."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ GLOBALS_REPLACED = (
 
 
 def test_version_is_the_one_that_was_read() -> None:
-    """Another pysyncobj needs its source read again before anything runs on it."""
+    """The installed version is the one that was reviewed; another needs a new source review."""
     assert version("pysyncobj") == raft.PYSYNCOBJ_VERSION
 
 
@@ -41,12 +41,12 @@ def test_methods_that_are_called_or_replaced_exist(name: str) -> None:
 
 @pytest.mark.parametrize("name", raft.REPLACED)
 def test_every_listed_method_is_replaced(name: str) -> None:
-    """REPLACED says what Raft replaces, no more and no less."""
+    """Raft overrides every method that REPLACED lists."""
     assert getattr(raft.Raft, name) is not getattr(syncobj.SyncObj, name)
 
 
 def test_attributes_are_set_by_the_constructor() -> None:
-    """Every alias of Raft names an attribute that pysyncobj's constructor makes."""
+    """Every private attribute that Raft exposes is set by pysyncobj's constructor."""
     source = inspect.getsource(syncobj.SyncObj.__init__)
     aliases = [value for value in vars(raft.Raft).values() if isinstance(value, raft.Private)]
     assert len(aliases) > 10
@@ -56,7 +56,9 @@ def test_attributes_are_set_by_the_constructor() -> None:
 
 @pytest.mark.parametrize("name", GLOBALS_REPLACED)
 def test_module_globals_are_replaced(name: str) -> None:
-    """Time, chance, journals and pollers are ours; there is no pickle behind pysyncobj any more."""
+    """pysyncobj uses mailraft's clock, randomness, journal and poller, and no real pickle
+    module.
+    """
     assert getattr(syncobj, name) in (
         raft.surroundings,
         raft.surroundings.monotonic,
@@ -65,6 +67,6 @@ def test_module_globals_are_replaced(name: str) -> None:
 
 
 def test_pysyncobj_cannot_unpickle() -> None:
-    """Whatever reaches pysyncobj's pickle fails instead of running."""
+    """Data that reaches pysyncobj's pickle module raises an error instead of being executed."""
     with pytest.raises(RuntimeError, match="which mailraft disables"):
         syncobj.pickle.loads(b"cos\nsystem\n(S'true'\ntR.")

@@ -1,4 +1,4 @@
-"""Linearizable reads at a Replica: from the handler to the host's question, and back."""
+"""Tests of linearizable reads on a Replica, between the handler and the ReadIndex request."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Machine:
 
 
 class Standing:
-    """Implements shard.Standing: alone, and nobody else is heard."""
+    """A fake ConsensusStatus for a single replica that has no contact with any other."""
 
     def leader_heard_s(self) -> float:
         return time.monotonic()
@@ -47,7 +47,7 @@ class Standing:
 
 
 def new_replica(*, leader: int = 7, leading: bool = True) -> Replica:
-    """Of replica 7, which leads unless told otherwise."""
+    """Return replica 7 of a shard, which is the leader by default."""
     replica = Replica(
         1,
         7,
@@ -63,23 +63,23 @@ def new_replica(*, leader: int = 7, leading: bool = True) -> Replica:
 
 
 def begin_read(replica: Replica, *, within_s: float = 5.0) -> asyncio.Task[ReadPoint]:
-    """A linearizable read under way."""
+    """Start a linearizable read, and return its task."""
     deadline_s = time.monotonic() + within_s
     return asyncio.create_task(replica.read(LINEARIZABLE, deadline_s=deadline_s))
 
 
 def apply(replica: Replica, index: int) -> None:
-    """As the runtime does."""
+    """Report an entry as applied, as the runtime does."""
     replica.applied(Entry(index, 1, EntryKind.COMMAND), Applied(()))
 
 
 def apply_with_reply(replica: Replica, index: int) -> None:
-    """As the runtime does, of an entry with one command."""
+    """Report an entry with one command as applied, as the runtime does."""
     replica.applied(Entry(index, 1, EntryKind.COMMAND), Applied((), ("reply",)))
 
 
-async def test_reads_that_wait_share_one_question() -> None:
-    """One token for all of them; what comes later gets another."""
+async def test_waiting_reads_share_one_request() -> None:
+    """All waiting reads share one ReadIndex request, and a later read gets a new one."""
     replica = new_replica()
     first = [begin_read(replica) for _ in range(3)]
     await asyncio.sleep(0)
@@ -97,7 +97,7 @@ async def test_reads_that_wait_share_one_question() -> None:
 
 
 async def test_a_read_waits_until_its_index_is_applied() -> None:
-    """A view of before would lack what was acknowledged."""
+    """A read waits for its index, because an earlier view could lack acknowledged writes."""
     replica = new_replica()
     read = begin_read(replica)
     await asyncio.sleep(0)
@@ -112,7 +112,7 @@ async def test_a_read_waits_until_its_index_is_applied() -> None:
 
 
 async def test_a_follower_serves_a_read_too() -> None:
-    """The question goes to its leader; the view is its own."""
+    """A follower gets the read index from its leader, and serves the read from its own state."""
     replica = new_replica(leader=8, leading=False)
     read = begin_read(replica)
     await asyncio.sleep(0)
@@ -122,8 +122,8 @@ async def test_a_follower_serves_a_read_too() -> None:
     assert (await read).index == 10
 
 
-async def test_a_refusal_names_the_leader() -> None:
-    """Leadership changed meanwhile: the caller asks there."""
+async def test_a_rejection_names_the_leader() -> None:
+    """A read that is interrupted by a leader change fails with NotLeaderError."""
     replica = new_replica()
     read = begin_read(replica)
     await asyncio.sleep(0)
@@ -135,21 +135,21 @@ async def test_a_refusal_names_the_leader() -> None:
         await read
 
 
-async def test_without_a_leader_a_read_is_refused_at_once() -> None:
-    """There is nobody to ask."""
+async def test_without_a_leader_a_read_is_rejected_immediately() -> None:
+    """A linearizable read fails with NoLeaderError if no leader is known."""
     with pytest.raises(errors.NoLeaderError):
         await begin_read(new_replica(leader=0, leading=False))
 
 
 async def test_without_a_quorum_a_read_ends_at_its_deadline() -> None:
-    """It never answers from what it has."""
+    """Without a quorum, a linearizable read fails instead of returning local data."""
     replica = new_replica()
     with pytest.raises(errors.QuorumUnavailableError):
         await begin_read(replica, within_s=0.02)
 
 
-async def test_a_stopped_replica_answers_its_readers() -> None:
-    """Wherever their reads are."""
+async def test_a_stopped_replica_fails_its_pending_reads() -> None:
+    """Stopping a replica fails its reads, whether or not their index was already requested."""
     replica = new_replica()
     asked = begin_read(replica)
     await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Bodies that the state machine removes: gone at once, or when their entry has left the log."""
+"""A body that the state machine deletes is removed as soon as its entry has left the log."""
 
 from pathlib import Path
 
@@ -10,15 +10,13 @@ from mailraft.node.engine.files.checksum import chain_digest
 
 
 def base(index: int) -> CompactLog:
-    """Compaction up to an entry."""
+    """Return a write that compacts the log up to `index`."""
     return CompactLog(GROUP, LogBase(index, 1, BIRTH))
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_body_in_the_log_stays_until_compaction(tmp_path: Path, kind: str) -> None:
-    """Its entry is read whole until then, also after a restart; then it is gone and its sisters
-    are not.
-    """
+    """A deleted body stays readable until its entry is compacted, and other bodies remain."""
     store = machine_on(kind, tmp_path).store
     store.write([append(command(2, b"one", b"two"), command(3, b"three"))])
     store.write([apply(2, Put(b"k", b"v")), apply(3, DeleteBody(2, 0), DeleteBody(3, 0))])
@@ -31,8 +29,8 @@ def test_a_body_in_the_log_stays_until_compaction(tmp_path: Path, kind: str) -> 
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_body_behind_the_log_goes_at_once(tmp_path: Path, kind: str) -> None:
-    """Nothing else reads it any more."""
+def test_a_body_whose_entry_is_compacted_is_removed_immediately(tmp_path: Path, kind: str) -> None:
+    """A deleted body is removed immediately if its log entry was already compacted."""
     store = machine_on(kind, tmp_path).store
     store.write([append(command(2, b"one"), command(3))])
     store.write([apply(2), base(2), apply(3, DeleteBody(2, 0))])
@@ -41,7 +39,7 @@ def test_a_body_behind_the_log_goes_at_once(tmp_path: Path, kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_waiting_bodies_outlive_a_restart(tmp_path: Path, kind: str) -> None:
-    """What waits for compaction is on disk, beside the state."""
+    """The pending deletion of a body is stored on disk, and survives a restart."""
     machine = machine_on(kind, tmp_path)
     machine.store.write([append(command(2, b"one"), command(3))])
     machine.store.write([apply(2), apply(3, DeleteBody(2, 0))])
@@ -52,7 +50,7 @@ def test_waiting_bodies_outlive_a_restart(tmp_path: Path, kind: str) -> None:
 
 
 def test_a_removed_body_counts_in_the_digest() -> None:
-    """Replicas that remove different bodies differ."""
+    """Replicas that delete different bodies have different digests."""
     digests = {
         chain_digest(bytes(16), effects)
         for effects in ((), (DeleteBody(1, 0),), (DeleteBody(0, 1),), (DeleteBody(1, 1),))

@@ -1,4 +1,4 @@
-"""What only a real folder can show: kills, lost and damaged files, locks, a full disk."""
+"""Tests that need a real data directory: kills, lost and damaged files, locks and a full disk."""
 
 from __future__ import annotations
 
@@ -62,19 +62,19 @@ for index in range(2, 1_000_000):
 
 
 def open_at(path: Path, *, cluster_id: str = "c1", node: int = 1) -> Store:
-    """The store in a folder."""
+    """Open the store in a data directory."""
     return Store.open(path, cluster_id=cluster_id, node=node)
 
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A node's folder that is not there yet."""
+    """Return the path of a data directory that does not exist yet."""
     return tmp_path / "node"
 
 
 @pytest.fixture
 def store(path: Path) -> Iterator[Store]:
-    """A new store with GROUP."""
+    """Yield a new store that contains GROUP."""
     store = open_at(path)
     store.create_group(GROUP, REPLICA, BIRTH)
     yield store
@@ -82,12 +82,12 @@ def store(path: Path) -> Iterator[Store]:
 
 
 def image_of(path: Path) -> Path:
-    """What a kill -9 at this moment would leave, beside the folder that is still open."""
+    """Copy an open data directory, which yields what a kill -9 at this moment would leave."""
     return Path(shutil.copytree(path, path.with_name(path.name + "-image")))
 
 
 def log_file(path: Path) -> Path:
-    """The newest file of RocksDB's log."""
+    """Return the newest write-ahead log file of RocksDB."""
     return max((path / "db").glob("*.log"))
 
 
@@ -95,7 +95,7 @@ def log_file(path: Path) -> Path:
 
 
 def test_what_was_flushed_survives_kill_9(path: Path) -> None:
-    """A process that is killed loses nothing that it flushed, and leaves log and state in step."""
+    """A killed process loses nothing that it flushed, and its log and state stay consistent."""
     command_line = [sys.executable, "-c", WRITER, str(path)]
     with subprocess.Popen(command_line, stdout=subprocess.PIPE, text=True) as writer:
         assert writer.stdout is not None
@@ -113,8 +113,8 @@ def test_what_was_flushed_survives_kill_9(path: Path) -> None:
     store.close()
 
 
-def test_a_kill_while_a_folder_is_made_leaves_one_that_opens(path: Path) -> None:
-    """A folder without an identity yet becomes ours at the next start."""
+def test_a_kill_during_initialization_leaves_a_directory_that_opens(path: Path) -> None:
+    """A data directory that has no identity yet is claimed at the next start."""
     store = open_at(path)
     store._backend.write(_deleting(store, keys.META, keys.NODE))
     store.close()
@@ -128,8 +128,8 @@ def _deleting(store: Store, family: str, key: bytes) -> rocks.RocksBatch:
     return batch
 
 
-def test_writes_go_on_while_a_flush_is_in_flight(store: Store, path: Path) -> None:
-    """What was written before a flush began is durable when it ends, and nobody waits for it."""
+def test_writes_continue_during_a_flush(store: Store, path: Path) -> None:
+    """A flush makes all earlier writes durable, and does not block later writes."""
     flushed: list[int] = []
     stop = threading.Event()
 
@@ -153,8 +153,9 @@ def test_writes_go_on_while_a_flush_is_in_flight(store: Store, path: Path) -> No
 
 
 def test_a_truncated_log_is_found_by_the_watermark(store: Store, path: Path) -> None:
-    """Durable writes that are missing at the next start are never overlooked."""
-    store._watermark = FileWatermark(path / "watermark")  # forgets that it wrote a moment ago
+    """Durable writes that are missing at the next start are always detected."""
+    # A new watermark object does not rate-limit its next write.
+    store._watermark = FileWatermark(path / "watermark")
     for index in range(2, 50):
         store.write([append(command(index, bytes(100)))])
     store.flush()
@@ -163,7 +164,7 @@ def test_a_truncated_log_is_found_by_the_watermark(store: Store, path: Path) -> 
     os.truncate(log_file(image), log_file(image).stat().st_size // 2)
     with pytest.raises(LostWritesError, match="must not vote"):
         open_at(image)
-    with pytest.raises(LostWritesError):  # and not only at the first try
+    with pytest.raises(LostWritesError):  # The second attempt fails too.
         open_at(image)
     twin = open_at(whole)
     assert twin.load(GROUP).last_index == 49
@@ -171,7 +172,7 @@ def test_a_truncated_log_is_found_by_the_watermark(store: Store, path: Path) -> 
 
 
 def test_a_flipped_bit_in_the_log_is_found(store: Store, path: Path) -> None:
-    """RocksDB stops at a damaged record without a word; the watermark tells."""
+    """The watermark detects that RocksDB silently stopped its recovery at a damaged record."""
     store._watermark = FileWatermark(path / "watermark")
     for index in range(2, 50):
         store.write([append(command(index, bytes(100)))])
@@ -185,8 +186,8 @@ def test_a_flipped_bit_in_the_log_is_found(store: Store, path: Path) -> None:
 
 
 @pytest.mark.usefixtures("store")
-def test_a_folder_without_its_database_is_refused(path: Path) -> None:
-    """An emptied database beside an old watermark never starts as a new node."""
+def test_a_directory_without_its_database_is_rejected(path: Path) -> None:
+    """A missing database next to an old watermark never starts as a new node."""
     image = image_of(path)
     shutil.rmtree(image / "db")
     with pytest.raises(LostWritesError, match="has lost writes"):
@@ -194,8 +195,8 @@ def test_a_folder_without_its_database_is_refused(path: Path) -> None:
 
 
 @pytest.mark.usefixtures("store")
-def test_a_folder_without_its_watermark_is_refused(path: Path) -> None:
-    """Without the mark nobody can tell what was durable."""
+def test_a_directory_without_its_watermark_is_rejected(path: Path) -> None:
+    """A store without its watermark does not open, because it is unknown what was durable."""
     image = image_of(path)
     (image / "watermark").unlink()
     with pytest.raises(LostWritesError, match="watermark file is missing"):
@@ -203,7 +204,7 @@ def test_a_folder_without_its_watermark_is_refused(path: Path) -> None:
 
 
 def test_losing_what_was_not_flushed_is_no_loss(store: Store, path: Path) -> None:
-    """A log cut back to its flushed length opens, with everything that was flushed."""
+    """A write-ahead log that is cut back to its flushed length opens with all flushed data."""
     store.write([append(command(2))])
     store.flush()
     flushed_bytes = log_file(path).stat().st_size
@@ -215,11 +216,11 @@ def test_losing_what_was_not_flushed_is_no_loss(store: Store, path: Path) -> Non
     found.close()
 
 
-# ---- whose folder --------------------------------------------------------------------------------
+# ---- ownership of the data directory -------------------------------------------------------------
 
 
-def test_a_folder_of_another_cluster_is_refused(store: Store, path: Path) -> None:
-    """A node never serves another cluster's mail, and says whose folder it is (faults, row 18)."""
+def test_a_directory_of_another_cluster_is_rejected(store: Store, path: Path) -> None:
+    """A node never opens the store of another cluster or node, and the error names its owner."""
     store.close()
     with pytest.raises(WrongClusterError, match=r"belongs to cluster 'c1'.*not to 'c2'"):
         open_at(path, cluster_id="c2")
@@ -228,8 +229,8 @@ def test_a_folder_of_another_cluster_is_refused(store: Store, path: Path) -> Non
     assert open_at(path).groups() == [(GROUP, REPLICA)]
 
 
-def test_a_second_open_is_refused(store: Store, path: Path) -> None:
-    """One folder is open in one process; the second is told why it cannot."""
+def test_a_second_open_is_rejected(store: Store, path: Path) -> None:
+    """Only one process can open a data directory, and a second one gets a clear error."""
     with pytest.raises(StoreLockedError, match="in use"):
         open_at(path)
     again = [sys.executable, "-c", WRITER, str(path)]
@@ -240,8 +241,8 @@ def test_a_second_open_is_refused(store: Store, path: Path) -> None:
     store.flush()
 
 
-def test_a_newer_format_is_refused(store: Store, path: Path) -> None:
-    """A record of a later release is never guessed at."""
+def test_a_newer_format_is_rejected(store: Store, path: Path) -> None:
+    """A record in the format of a later release raises an error instead of being misread."""
     newer = b"\x08\x63" + b"\x12\x02c1" + b"\x18\x01"
     batch = store._backend.batch()
     batch.put(keys.META, keys.NODE, newer)
@@ -255,7 +256,7 @@ def test_a_newer_format_is_refused(store: Store, path: Path) -> None:
 
 
 def flip_in_tables(path: Path, suffix: str, needle: bytes) -> int:
-    """Flip one bit behind each `needle` in the table or blob files; answers how many."""
+    """Flip the bit after `needle` in each matching file, and return how many files changed."""
     count = 0
     for file in (path / "db").glob("*" + suffix):
         data = bytearray(file.read_bytes())
@@ -268,8 +269,11 @@ def flip_in_tables(path: Path, suffix: str, needle: bytes) -> int:
 
 
 def test_a_damaged_table_ends_no_scan_early(store: Store, path: Path) -> None:
-    """A flipped bit in a table raises CorruptionError from get and scan, both ways."""
-    noise = [os.urandom(64) for _ in range(2000)]  # does not compress: found again as it is
+    """A flipped bit in a table raises CorruptionError from get and from scans in both
+    directions.
+    """
+    # Random values do not compress, so they can be found in the file.
+    noise = [os.urandom(64) for _ in range(2000)]
     store.write([append(command(2)), apply(2, *(Put(b"k%04d" % i, noise[i]) for i in range(2000)))])
     store.close()
     assert flip_in_tables(path, ".sst", noise[1000][:32]) == 1
@@ -286,7 +290,7 @@ def test_a_damaged_table_ends_no_scan_early(store: Store, path: Path) -> None:
 
 
 def test_a_damaged_blob_is_detected(store: Store, path: Path) -> None:
-    """A flipped bit in a body on disk is an error wherever it is read."""
+    """A flipped bit in a stored body raises an error wherever the body is read."""
     body = os.urandom(4096)
     store.write([append(command(2, body), command(3))])
     store.close()
@@ -300,11 +304,11 @@ def test_a_damaged_blob_is_detected(store: Store, path: Path) -> None:
     found.close()
 
 
-# ---- a disk that refuses -------------------------------------------------------------------------
+# ---- a failing disk ------------------------------------------------------------------------------
 
 
 def test_a_failed_flush_is_never_retried(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After one failed flush nothing is written or called durable any more."""
+    """After one failed flush, every later write and flush fails too."""
     text = "IO error: No space left on device: While appending to file: 000004.log"
 
     class Broken:
@@ -324,8 +328,8 @@ def test_a_failed_flush_is_never_retried(store: Store, monkeypatch: pytest.Monke
         store.write([SaveHardState(GROUP, HardState(9))])
 
 
-def test_a_disk_that_takes_no_more_raises_disk_error(path: Path) -> None:
-    """A real refusal of the kernel comes out as DiskError, from write or flush."""
+def test_a_disk_that_rejects_writes_raises_disk_error(path: Path) -> None:
+    """A real write error from the kernel is raised as DiskError by a write or a flush."""
     limited = WRITER.replace("import sys", "import sys, resource, signal", 1).replace(
         "for index",
         "signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
@@ -343,8 +347,8 @@ def test_a_disk_that_takes_no_more_raises_disk_error(path: Path) -> None:
     store.close()
 
 
-def test_a_refused_write_leaves_the_store_usable(store: Store) -> None:
-    """A bug of a caller is no failure of the disk."""
+def test_an_invalid_write_leaves_the_store_usable(store: Store) -> None:
+    """An invalid write is a bug in the caller, and does not fail the store."""
     with pytest.raises(InvalidWriteError):
         store.write([append(command(9))])
     store.write([append(command(2))])
@@ -355,7 +359,7 @@ def test_a_refused_write_leaves_the_store_usable(store: Store) -> None:
 
 
 def test_the_watermark_is_written_at_most_every_100_ms(path: Path) -> None:
-    """Flushes between two marks are covered by the next, and `pending` says that one is due."""
+    """The next watermark write covers skipped flushes, and `pending` shows that one is needed."""
     now_seconds = [0.0]
     mark = FileWatermark(path, clock=lambda: now_seconds[0])
     mark.record(5, force=True)
@@ -371,7 +375,7 @@ def test_the_watermark_is_written_at_most_every_100_ms(path: Path) -> None:
 
 
 def test_a_flush_after_the_last_write_completes_the_watermark(store: Store, path: Path) -> None:
-    """A store says when a burst is not covered yet, and one more flush covers it."""
+    """A store reports that its watermark is behind, and one more flush updates it."""
     now_seconds = [0.0]
     store._watermark = mark = FileWatermark(path / "watermark", clock=lambda: now_seconds[0])
     store.write([append(command(2))])
@@ -386,7 +390,7 @@ def test_a_flush_after_the_last_write_completes_the_watermark(store: Store, path
 
 
 def test_a_torn_watermark_leaves_the_one_before(path: Path) -> None:
-    """A write that was cut short costs one mark, never both."""
+    """A torn write damages one slot of the watermark, and the other slot is then used."""
     mark = FileWatermark(path)
     for sequence in (5, 6, 7):
         mark.record(sequence, force=True)
@@ -401,7 +405,7 @@ def test_a_torn_watermark_leaves_the_one_before(path: Path) -> None:
 
 
 def test_the_simulated_disk_forgets_what_was_not_flushed() -> None:
-    """A crash keeps whole writes of what survived, and a torn one not at all."""
+    """A simulated crash keeps the complete writes that survived, and drops a torn write."""
     disk = SimDisk()
     disk.create_group(GROUP, REPLICA, BIRTH)
     at_begin = disk.write([append(command(2))])

@@ -1,4 +1,4 @@
-"""Bodies are written once; the room of deleted ones comes back, step by step."""
+"""Bodies are written once, and the space of deleted ones is reclaimed step by step."""
 
 from __future__ import annotations
 
@@ -23,46 +23,46 @@ INDEXES = range(2, COUNT + 2)
 
 
 def open_at(path: Path) -> Store:
-    """With memtables so small that there are many blob files."""
+    """Open a store whose memtables are so small that it creates many blob files."""
     return Store.open(path, cluster_id="c1", node=1, options=StoreOptions(memtable_bytes=MIB))
 
 
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
-    """Full of mail, whose log was compacted; a step takes a few files of many."""
+    """Yield a store full of messages with a compacted log. A collection step takes three files."""
     monkeypatch.setattr(rocks, "FILES_A_STEP", 3)
     store = open_at(tmp_path)
     store.create_group(GROUP, REPLICA, BIRTH)
     for index in INDEXES:
         store.write([append(command(index, os.urandom(BODY_BYTES))), apply(index)])
     store.write([CompactLog(GROUP, LogBase(INDEXES[-1], 1, BIRTH))])
-    store.collect_garbage(1.0)  # there is none, but no file is half written any more
+    store.collect_garbage(1.0)  # There is no garbage, but this finishes all partly written files.
     yield store
     store.close()
 
 
 def delete(store: Store, *indexes: int) -> None:
-    """The mail of these entries."""
+    """Delete the message bodies of the entries at `indexes`."""
     last = store.log_range(GROUP)[1] + 1
     gone = [DeleteBody(index, 0) for index in indexes]
     store.write([append(command(last)), apply(last, *gone)])
 
 
 def blobs(path: Path) -> dict[str, int]:
-    """Blob files and their sizes."""
+    """Return the size of each blob file, by name."""
     return {each.name: each.stat().st_size for each in (path / "db").glob("*.blob")}
 
 
 def collect(store: Store, share: float = SHARE) -> int:
-    """All steps; answers how many."""
+    """Run garbage collection to completion, and return the number of steps."""
     steps = 0
     while store.collect_garbage(share):
         steps += 1
     return steps
 
 
-def test_what_is_kept_is_never_copied(store: Store, tmp_path: Path) -> None:
-    """Whatever compactions there are: a blob file stays as it was written."""
+def test_live_bodies_are_never_copied(store: Store, tmp_path: Path) -> None:
+    """Without deletions, no compaction rewrites a blob file."""
     before = blobs(tmp_path)
     for _ in range(3):
         for index in range(store.log_range(GROUP)[1] + 1, store.log_range(GROUP)[1] + 200):
@@ -74,10 +74,8 @@ def test_what_is_kept_is_never_copied(store: Store, tmp_path: Path) -> None:
     assert sum(after.values()) < 1.05 * BODY_BYTES * (COUNT + 3 * 199)
 
 
-def test_the_room_of_deleted_mail_comes_back(store: Store, tmp_path: Path) -> None:
-    """All but the share that may stay, in steps, wherever the deleted bodies lie; what is kept can
-    be read, also after a restart.
-    """
+def test_the_space_of_deleted_messages_is_reclaimed(store: Store, tmp_path: Path) -> None:
+    """Garbage is collected down to the allowed fraction, and live bodies stay readable."""
     kept = {index: store.body(GROUP, index, 0) for index in INDEXES if index % 2}
     delete(store, *(index for index in INDEXES if index not in kept))
     assert collect(store) > 1
@@ -90,8 +88,10 @@ def test_the_room_of_deleted_mail_comes_back(store: Store, tmp_path: Path) -> No
     store.close()
 
 
-def test_little_garbage_stays_until_it_is_asked_for(store: Store, tmp_path: Path) -> None:
-    """A fifth is not worth copying the rest, unless the disk is full."""
+def test_a_small_amount_of_garbage_is_collected_only_with_a_lower_threshold(
+    store: Store, tmp_path: Path
+) -> None:
+    """One fifth of garbage is not worth copying the rest, unless the disk is full."""
     delete(store, *INDEXES[::5])
     before = blobs(tmp_path)
     assert collect(store) == 0
@@ -100,10 +100,10 @@ def test_little_garbage_stays_until_it_is_asked_for(store: Store, tmp_path: Path
     assert sum(blobs(tmp_path).values()) <= 1.05 * BODY_BYTES * COUNT * 0.8 / 0.9
 
 
-def test_no_step_takes_more_room_than_there_is(
+def test_no_step_uses_more_space_than_is_free(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Copies lie beside the old files for a while: on a full disk a step is smaller, or none."""
+    """On a nearly full disk a collection step rewrites fewer files, or none."""
     largest = max(blobs(tmp_path).values())
     delete(store, *INDEXES[::2])
     monkeypatch.setattr(store._backend, "usage", lambda: DiskUsage(1 << 30, largest))
@@ -117,7 +117,7 @@ def test_no_step_takes_more_room_than_there_is(
 def test_a_long_scan_does_not_fill_the_disk(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It keeps the old files: collecting waits before their copies take half of what is free."""
+    """Collection pauses before the files that a scan pins take half of the free space."""
     before = blobs(tmp_path)
     largest = max(before.values())
     delete(store, *INDEXES[::2])
@@ -134,7 +134,7 @@ def test_a_long_scan_does_not_fill_the_disk(
 
 
 def test_nothing_is_copied_while_a_copy_of_the_store_is_kept(store: Store, tmp_path: Path) -> None:
-    """It shares the old files: they would stay beside the new ones."""
+    """No garbage is collected while a checkpoint shares the files, because none would be freed."""
     kept = tmp_path / "kept"
     kept.mkdir()
     store.copy_to(kept)
@@ -145,7 +145,7 @@ def test_nothing_is_copied_while_a_copy_of_the_store_is_kept(store: Store, tmp_p
 
 
 def test_a_store_closes_while_garbage_is_collected(store: Store, tmp_path: Path) -> None:
-    """It waits for the step, and no other begins."""
+    """Closing a store waits for the running collection step, and no further step starts."""
     delete(store, *INDEXES[::2])
     worker = threading.Thread(target=collect, args=(store, 0.0))
     worker.start()
@@ -158,7 +158,7 @@ def test_a_store_closes_while_garbage_is_collected(store: Store, tmp_path: Path)
 
 
 def test_copying_ends_with_the_step(store: Store, tmp_path: Path) -> None:
-    """What compactions do later copies nothing."""
+    """After a collection step, ordinary compactions no longer rewrite blob files."""
     delete(store, *INDEXES[::2])
     collect(store)
     before = blobs(tmp_path)

@@ -1,4 +1,4 @@
-"""RocksDB's own threads leave a scarce core to calls."""
+"""RocksDB's background threads run at a lower priority than the event loop."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ NICE_MAX = 19
 
 
 def test_flushes_and_compaction_are_nicer_than_the_loop(tmp_path: Path) -> None:
-    """By the same amount however many stores are opened; no other thread is."""
+    """Only RocksDB's threads are reniced, by the same amount however many stores are opened."""
     own = os.nice(0)
     for name in "ab":
         RocksBackend(tmp_path / name, StoreOptions()).close()
     found: dict[str, set[int]] = defaultdict(set)
     for thread in Path("/proc/self/task").iterdir():
-        with suppress(FileNotFoundError, ProcessLookupError):  # of another test, and has ended
+        # A thread of another test may have exited.
+        with suppress(FileNotFoundError, ProcessLookupError):
             nice = os.getpriority(os.PRIO_PROCESS, int(thread.name))
             found[(thread / "comm").read_text().strip()].add(nice)
     assert found.pop("rocksdb:high") == {min(own + 5, NICE_MAX)}
@@ -31,14 +32,14 @@ def test_flushes_and_compaction_are_nicer_than_the_loop(tmp_path: Path) -> None:
     assert set().union(*found.values()) == {own}
 
 
-def test_a_store_opens_where_that_is_forbidden(
+def test_a_store_opens_if_setpriority_is_forbidden(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As under the systemd unit of an earlier release. The log says what to allow."""
+    """A store opens under a systemd unit that forbids setpriority, and logs what to allow."""
 
     def forbidden(*_: int) -> None:
         raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
 
     monkeypatch.setattr(os, "setpriority", forbidden)
     RocksBackend(tmp_path / "db", StoreOptions()).close()
-    assert "Operation not permitted. Allow the system call setpriority" in caplog.text
+    assert "Operation not permitted. Allow the setpriority system call" in caplog.text

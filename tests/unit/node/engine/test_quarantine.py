@@ -1,4 +1,4 @@
-"""A damaged store is kept aside until what it held is whole again, and no second one with it."""
+"""A damaged store stays in quarantine until it is restored, and only one can be there."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NAMES = ("watermark", "db")
 
 
 class View:
-    """What a node knows of its groups."""
+    """A fake cluster view with one group."""
 
     cluster_id, node = "c1", 1
 
@@ -34,13 +34,13 @@ class View:
 
 
 def opened(folder: Path, configuration: Configuration = THREE) -> Store:
-    """As a node opens it at its start."""
+    """Open a store in the way that a starting node does."""
     return open_store(folder, View(configuration), StoreOptions())  # type: ignore[arg-type]
 
 
 @pytest.fixture
 def damaged(tmp_path: Path) -> Path:
-    """A node's folder whose CURRENT is damaged."""
+    """Return a data directory whose RocksDB CURRENT file is damaged."""
     store = opened(tmp_path)
     store.create_group(7, replica_id(1, 1), THREE)
     store.close()
@@ -48,8 +48,8 @@ def damaged(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_store_that_does_not_open_is_set_aside(damaged: Path) -> None:
-    """The node starts with an empty one, and all of the old one is kept."""
+def test_a_store_that_does_not_open_is_quarantined(damaged: Path) -> None:
+    """The node starts with an empty store, and the whole damaged store is kept."""
     store = opened(damaged)
     assert store.groups() == []
     store.close()
@@ -58,11 +58,11 @@ def test_a_store_that_does_not_open_is_set_aside(damaged: Path) -> None:
     assert (kept / "watermark").exists()
     assert "cannot be opened" in (quarantine.kept(damaged) or "")
     assert quarantine.marked(damaged) is None
-    opened(damaged).close()  # the new one is well
+    opened(damaged).close()  # The new store opens normally.
 
 
-def test_without_enough_others_it_is_refused(damaged: Path) -> None:
-    """With two replicas the other may not have all that was acknowledged: nothing is moved."""
+def test_without_a_majority_elsewhere_the_store_is_not_quarantined(damaged: Path) -> None:
+    """With two replicas nothing is moved, because the other one may lack acknowledged writes."""
     for _ in range(2):
         with pytest.raises(FileDamagedError, match="cannot be opened"):
             opened(damaged, TWO)
@@ -70,7 +70,7 @@ def test_without_enough_others_it_is_refused(damaged: Path) -> None:
 
 
 def test_lost_writes_count_as_damage(tmp_path: Path) -> None:
-    """A log that ends too early is no smaller fault than one that does not open."""
+    """A store that has lost writes is quarantined like one that cannot be opened."""
     opened(tmp_path).close()
     (tmp_path / "watermark").unlink()
     with pytest.raises(LostWritesError):
@@ -79,8 +79,8 @@ def test_lost_writes_count_as_damage(tmp_path: Path) -> None:
     assert quarantine.kept(tmp_path) is not None
 
 
-def test_damage_to_a_store_that_is_being_filled_is_for_an_operator(damaged: Path) -> None:
-    """What was set aside first is never given up for it, nor is it moved a second time."""
+def test_damage_during_a_rebuild_needs_an_operator(damaged: Path) -> None:
+    """A second damaged store never replaces the first one in quarantine."""
     opened(damaged).close()
     (damaged / "db" / "CURRENT").write_bytes(b"?")
     for _ in range(2):
@@ -91,10 +91,10 @@ def test_damage_to_a_store_that_is_being_filled_is_for_an_operator(damaged: Path
 
 
 @pytest.mark.parametrize("cut_off_before", ["watermark", "db", quarantine.DAMAGED_FILE])
-def test_setting_aside_goes_on_where_it_was_cut_off(
+def test_an_interrupted_quarantine_is_completed(
     damaged: Path, cut_off_before: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At any of its steps: nothing is left out, and nothing is taken for a new store."""
+    """A move into quarantine that is interrupted at any step is completed at the next start."""
     quarantine.mark(damaged, "found")
     replace = Path.replace
 
@@ -113,8 +113,8 @@ def test_setting_aside_goes_on_where_it_was_cut_off(
     assert quarantine.kept(damaged) == "found"
 
 
-def test_what_was_kept_goes_as_a_whole(damaged: Path) -> None:
-    """Also when its removal is cut off: the next start takes up the rest."""
+def test_a_quarantined_store_is_deleted_completely(damaged: Path) -> None:
+    """The next start finishes an interrupted deletion of the quarantine."""
     opened(damaged).close()
     left = damaged / quarantine.GONE_FOLDER
     left.mkdir()
@@ -126,8 +126,8 @@ def test_what_was_kept_goes_as_a_whole(damaged: Path) -> None:
     assert not left.exists()
 
 
-def test_a_copy_is_kept_before_a_part_is_given_up(tmp_path: Path) -> None:
-    """It is a store of its own with all that was there, and opens."""
+def test_a_copy_is_kept_before_a_replica_is_discarded(tmp_path: Path) -> None:
+    """The quarantined copy is a complete store that can be opened."""
     store = opened(tmp_path)
     store.create_group(7, replica_id(1, 1), THREE)
     quarantine.keep_copy(tmp_path, "shard 7", store.copy_to)
@@ -140,7 +140,10 @@ def test_a_copy_is_kept_before_a_part_is_given_up(tmp_path: Path) -> None:
 
 
 def test_a_damaged_file_ends_the_process_once(tmp_path: Path) -> None:
-    """The first one that is met is marked and told; where nobody else has the data, only told."""
+    """Only the first damage marks the store and ends the process.
+
+    If no other node has the data, the damage is only reported.
+    """
     ended: list[FileDamagedError] = []
     damage = FileDamage(tmp_path, View(THREE), ended.append)  # type: ignore[arg-type]
     for text in ("first", "second"):

@@ -1,4 +1,4 @@
-"""A replica that is removed leaves nothing behind, and nothing that it had comes back."""
+"""A removed replica leaves no rows behind, and none of its data reappears."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ KEY = b"\0key"
 
 @pytest.fixture(params=KINDS)
 def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
-    """Each kind of disk in turn, with two groups that have an applied entry and a body each."""
+    """Yield each kind of disk, with two groups that each have an applied entry and a body."""
     found = machine_on(request.param, tmp_path)
     for group in (GROUP, OTHER):
         found.store.create_group(group, REPLICA, BIRTH)
@@ -29,7 +29,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]
 
 
 def rows(store: Store, group: int) -> int:
-    """How many rows of the log, the bodies and the state are of a group."""
+    """Return the number of a group's rows in the log, body and state column families."""
     prefix = keys.U32.pack(group)
     return sum(
         key.startswith(prefix)
@@ -38,8 +38,8 @@ def rows(store: Store, group: int) -> int:
     )
 
 
-def test_a_removed_replica_leaves_no_row_and_its_neighbour_is_whole(machine: Machine) -> None:
-    """And removing it again is nothing."""
+def test_a_removed_replica_leaves_no_row_and_other_groups_intact(machine: Machine) -> None:
+    """Removing a replica deletes only its own rows, and removing it again has no effect."""
     store = machine.store
     store.remove_group(GROUP)
     store.remove_group(GROUP)
@@ -50,7 +50,7 @@ def test_a_removed_replica_leaves_no_row_and_its_neighbour_is_whole(machine: Mac
 
 
 def test_a_snapshot_that_comes_for_a_removed_replica_leaves_nothing(machine: Machine) -> None:
-    """Its rows were in already: they go, and nothing else happens."""
+    """Dropping the generation of a snapshot for a removed replica leaves no rows behind."""
     store = machine.store
     generation = store.burn_generation(GROUP)
     sink = store.receive(GROUP, generation)
@@ -61,8 +61,8 @@ def test_a_snapshot_that_comes_for_a_removed_replica_leaves_nothing(machine: Mac
     assert store.view(OTHER).get(KEY) == b"value"
 
 
-def test_who_still_reads_a_removed_replica_reads_on(machine: Machine) -> None:
-    """Its rows go with its last reader, or at the next start."""
+def test_an_open_view_of_a_removed_replica_stays_readable(machine: Machine) -> None:
+    """A removed replica's rows are deleted after its last view, or at the next start."""
     view = machine.store.view(GROUP)
     machine.store.remove_group(GROUP)
     assert view.get(KEY) == b"value"
@@ -74,7 +74,7 @@ def test_who_still_reads_a_removed_replica_reads_on(machine: Machine) -> None:
 
 @pytest.mark.parametrize("restart", [True, False])
 def test_the_next_replica_of_the_group_begins_empty(machine: Machine, restart: bool) -> None:
-    """Under a generation that was never used, while the rows before it may still be read."""
+    """A recreated replica uses a new generation, while old views can still read the old rows."""
     store = machine.store
     view = store.view(GROUP)
     store.remove_group(GROUP)

@@ -1,4 +1,4 @@
-"""A bit that changes in a file of a store is seen past RocksDB and its caches."""
+"""A flipped bit in any file of a store is detected without going through RocksDB."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DRAWN = random.Random(SEED)
 
 @pytest.fixture(scope="module")
 def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What a running node's folder holds: tables, blobs, a log, and all that RocksDB adds."""
+    """Return a copy of a running node's data directory, with every kind of RocksDB file."""
     folder = tmp_path_factory.mktemp("node")
     store = Store.open(folder, cluster_id="c1", node=1)
     store.create_group(GROUP, REPLICA, BIRTH)
@@ -34,21 +34,21 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
             for family in store._backend._families.values():  # type: ignore[attr-defined]
                 family.flush()
     store.flush()
-    store._watermark.record(store.sequence, force=True)  # not only within its next 100 ms
+    store._watermark.record(store.sequence, force=True)  # Bypass the rate limit of the watermark.
     copy = Path(shutil.copytree(folder, folder.with_name("image")))
     store.close()
     return copy
 
 
 def looked(path: Path, before: Seen | None = None) -> FileLook:
-    """A look at a file, to its end."""
+    """Run a complete check of one file, and return it."""
     look = FileLook(path, before, settled_s=0.0)
     list(look.steps())
     return look
 
 
 def flipped(path: Path, byte: int, bit: int) -> None:
-    """Change it in place, as a disk would."""
+    """Flip one bit of a file in place, as a failing disk would."""
     with path.open("r+b") as file:
         file.seek(byte)
         [value] = file.read(1)
@@ -57,14 +57,14 @@ def flipped(path: Path, byte: int, bit: int) -> None:
 
 
 def bits_of(path: Path, count: int) -> Iterator[tuple[int, int]]:
-    """All bits of a small file, else some."""
+    """Yield the (byte, bit) positions of a file: all of them, or a sample of `count`."""
     bits = range(path.stat().st_size * 8)
     for at in bits if len(bits) <= count else DRAWN.sample(bits, count):
         yield divmod(at, 8)
 
 
-def test_every_kind_of_file_is_looked_at(image: Path) -> None:
-    """All that is in the folder, but for the lock and RocksDB's diary, which nothing reads."""
+def test_every_kind_of_file_is_checked(image: Path) -> None:
+    """Every file in the data directory is checked, except RocksDB's LOCK and diagnostic LOG."""
     kinds = {path.name.rstrip("0123456789").removesuffix("-") for path in files_of(image)}
     kinds = {name.lstrip("0123456789") for name in kinds}
     unread = {"OPTIONS", "IDENTITY", "rocksdict-config.json"}
@@ -73,8 +73,8 @@ def test_every_kind_of_file_is_looked_at(image: Path) -> None:
     assert there - {path.name for path in files_of(image)} == {"LOCK", "LOG"}
 
 
-def test_what_is_whole_is_not_wrong(image: Path) -> None:
-    """No false alarm, at the first look or later."""
+def test_intact_files_pass(image: Path) -> None:
+    """An intact file raises no false alarm, on its first check or on later ones."""
     for path in files_of(image):
         first = looked(path)
         assert not first.wrong, path
@@ -82,7 +82,7 @@ def test_what_is_whole_is_not_wrong(image: Path) -> None:
 
 
 def test_every_flipped_bit_is_seen(image: Path) -> None:
-    """In any file, at any place: some of a large one, all of a small one."""
+    """A flipped bit is detected in any file: all bits of small files and a sample of large ones."""
     for path in files_of(image):
         seen = looked(path).seen
         for byte, bit in bits_of(path, FLIPS if path.stat().st_size > 64 else 512):
@@ -92,7 +92,7 @@ def test_every_flipped_bit_is_seen(image: Path) -> None:
 
 
 def test_a_file_that_was_cut_is_seen(image: Path, tmp_path: Path) -> None:
-    """Tables, blobs and the watermark lose nothing unseen."""
+    """The truncation of a table, a blob file or the watermark is detected."""
     for path in files_of(image):
         if path.suffix not in {".sst", ".blob"} and path.name != "watermark":
             continue
@@ -102,8 +102,8 @@ def test_a_file_that_was_cut_is_seen(image: Path, tmp_path: Path) -> None:
         assert looked(copy, seen).wrong, path
 
 
-def test_a_log_that_is_being_written_is_not_wrong(image: Path, tmp_path: Path) -> None:
-    """Its end may be half there. Once nothing was written to it for a while, it may not."""
+def test_a_log_that_is_being_written_passes(image: Path, tmp_path: Path) -> None:
+    """A write-ahead log may end in a partial record, but only if it was written recently."""
     [log] = (image / "db").glob("*.log")
     copy = Path(shutil.copy(log, tmp_path / log.name))
     os.truncate(copy, copy.stat().st_size - 100)
@@ -114,7 +114,7 @@ def test_a_log_that_is_being_written_is_not_wrong(image: Path, tmp_path: Path) -
 
 
 def test_a_table_that_is_being_written_is_not_remembered(image: Path, tmp_path: Path) -> None:
-    """Nor one that was touched a moment ago: what is remembered is final."""
+    """No hash is recorded for a table that is incomplete or was modified a moment ago."""
     table = next((image / "db").glob("*.sst"))
     copy = Path(shutil.copy(table, tmp_path / table.name))
     young = FileLook(copy, None)
@@ -124,15 +124,15 @@ def test_a_table_that_is_being_written_is_not_remembered(image: Path, tmp_path: 
     assert looked(copy).seen is None
 
 
-def test_a_file_that_is_gone_is_not_wrong(tmp_path: Path) -> None:
-    """Compaction removes files all the time."""
+def test_a_deleted_file_passes(tmp_path: Path) -> None:
+    """A missing file is not damage, because compaction deletes files all the time."""
     look = looked(tmp_path / "000007.sst", Seen(1, 1, "0"))
     assert not look.wrong
     assert look.seen is None
 
 
-def test_another_file_under_the_same_name_is_not_wrong(image: Path, tmp_path: Path) -> None:
-    """CURRENT is replaced, not written over."""
+def test_another_file_under_the_same_name_passes(image: Path, tmp_path: Path) -> None:
+    """A file that was replaced by a rename, as CURRENT is, does not count as modified."""
     copy = Path(shutil.copy(image / "db" / "CURRENT", tmp_path / "CURRENT"))
     seen = looked(copy).seen
     fresh = tmp_path / "fresh"
@@ -144,8 +144,10 @@ def test_another_file_under_the_same_name_is_not_wrong(image: Path, tmp_path: Pa
 
 
 @pytest.mark.parametrize("name", UNREAD)
-def test_flips_in_what_nothing_reads_harm_nothing(image: Path, tmp_path: Path, name: str) -> None:
-    """RocksDB's notes to itself: the store opens, and holds the same."""
+def test_flips_in_files_that_are_never_read_are_harmless(
+    image: Path, tmp_path: Path, name: str
+) -> None:
+    """A store opens with the same data if RocksDB's informational files are damaged."""
     for byte, bit in list(bits_of(next((image / "db").glob(f"{name}*")), 12)):
         copy = Path(shutil.copytree(image, tmp_path / f"{byte}-{bit}"))
         flipped(next((copy / "db").glob(f"{name}*")), byte, bit)
@@ -156,8 +158,10 @@ def test_flips_in_what_nothing_reads_harm_nothing(image: Path, tmp_path: Path, n
 
 
 def test_a_start_sees_each_flipped_bit_of_the_manifest(image: Path) -> None:
-    """RocksDB takes a record whose length has changed for the end, and opens without the tables
-    that are told of behind it. In the last record it is the end of one that was being written.
+    """A flipped bit is detected in every manifest record except the last.
+
+    RocksDB treats a record with a corrupt length as the end, and opens without the later tables. In
+    the last record, corruption cannot be distinguished from a partial write.
     """
     [manifest] = (image / "db").glob("MANIFEST-*")
     data, at, last = manifest.read_bytes(), 0, 0
@@ -174,11 +178,11 @@ def test_a_start_sees_each_flipped_bit_of_the_manifest(image: Path) -> None:
 
 
 def test_a_store_whose_manifest_would_end_early_does_not_open(image: Path, tmp_path: Path) -> None:
-    """One bit of the length of a record."""
+    """A store does not open if one bit in the length of a manifest record is flipped."""
     copy = Path(shutil.copytree(image, tmp_path / "copy"))
     [manifest] = (copy / "db").glob("MANIFEST-*")
     data, at = manifest.read_bytes(), 0
-    for _ in range(9):  # one that adds a table
+    for _ in range(9):  # Skip to a record that adds a table.
         at += 7 + int.from_bytes(data[at + 4 : at + 6], "little")
     flipped(manifest, at + 5, 3)
     with pytest.raises(FileDamagedError):
@@ -188,17 +192,17 @@ def test_a_store_whose_manifest_would_end_early_does_not_open(image: Path, tmp_p
 
 
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST-", "000"])
-def test_flips_in_what_a_start_reads_are_found_by_it(
+def test_flips_in_files_that_startup_reads_are_detected(
     image: Path, tmp_path: Path, name: str
 ) -> None:
-    """CURRENT (all of its bits), the manifest and the log: the store does not open."""
+    """A store does not open with a flipped bit in CURRENT, the manifest or the write-ahead log."""
     pattern = "*.log" if name == "000" else f"{name}*"
     [path] = (image / "db").glob(pattern)
     for byte, bit in bits_of(path, 128 if name == "CURRENT" else 12):
         copy = tmp_path / f"{byte}-{bit}"
         shutil.copytree(image, copy, copy_function=os.link)
         target = copy / "db" / path.name
-        target.unlink()  # the link, not what it shares
+        target.unlink()  # Remove the hard link, so that the shared file is not modified.
         shutil.copy(path, target)
         flipped(target, byte, bit)
         with pytest.raises((CorruptionError, LostWritesError)):

@@ -1,4 +1,4 @@
-"""Compaction of a log, and snapshots from one store into another, on both kinds of disk."""
+"""Log compaction and snapshots between two stores, on RocksDB and on the simulated disk."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ LATER = Configuration(2, BIRTH.voters)
 
 @pytest.fixture(params=KINDS)
 def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
-    """Each kind of disk in turn."""
+    """Yield a store on each kind of disk."""
     found = machine_on(request.param, tmp_path / "one")
     yield found
     found.store.close()
@@ -52,14 +52,14 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]
 
 @pytest.fixture(params=KINDS)
 def follower(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
-    """Another disk, of each kind."""
+    """Yield a second store on each kind of disk."""
     found = machine_on(request.param, tmp_path / "two")
     yield found
     found.store.close()
 
 
 def filled(store: Store, last: int = 40, *, seed: int = 1) -> None:
-    """Entries up to `last`, each with a body and applied."""
+    """Append and apply the entries up to `last`, each with one body."""
     draw = random.Random(seed)
     for index in range(2, last + 1):
         store.write(
@@ -72,19 +72,19 @@ def filled(store: Store, last: int = 40, *, seed: int = 1) -> None:
 
 
 def base(index: int, term: int = 1) -> LogBase:
-    """Behind an entry, under another configuration than at birth."""
+    """Return a log base at `index` whose configuration differs from the initial one."""
     return LogBase(index, term, LATER)
 
 
 def packed(source: SnapshotSource) -> tuple[list[Pack], Totals]:
-    """All of it."""
+    """Return all packs of a snapshot and their totals."""
     packs = list(source.packs())
     assert source.totals is not None
     return packs, source.totals
 
 
 def received(store: Store, source: SnapshotSource) -> int:
-    """Brings a snapshot in; answers its generation, which is not live yet."""
+    """Receive a snapshot into a store, and return its generation, which is not live yet."""
     packs, totals = packed(source)
     generation = store.burn_generation(GROUP)
     store.flush()
@@ -96,12 +96,12 @@ def received(store: Store, source: SnapshotSource) -> int:
 
 
 def install(generation: int, applied: AppliedPosition) -> InstallSnapshot:
-    """The write that makes it live."""
+    """Return the write that makes a received generation live."""
     return InstallSnapshot(GROUP, generation, base(applied.index, applied.term), applied.digest)
 
 
 def state_of(store: Store) -> dict[bytes, bytes]:
-    """Every row of the state."""
+    """Return all state rows of a store's group."""
     return dict(store.view(GROUP).scan(*EVERYTHING))
 
 
@@ -109,7 +109,7 @@ def state_of(store: Store) -> dict[bytes, bytes]:
 
 
 def test_compaction_moves_the_start_and_keeps_bodies(machine: Machine) -> None:
-    """What is below the new base is gone from the log for good; its bodies are still found."""
+    """Compaction permanently removes the entries up to the new base, but keeps their bodies."""
     filled(machine.store)
     before = state_of(machine.store)
     machine.store.write([CompactLog(GROUP, base(30))])
@@ -126,7 +126,7 @@ def test_compaction_moves_the_start_and_keeps_bodies(machine: Machine) -> None:
 
 
 def test_only_what_was_applied_is_compacted(machine: Machine) -> None:
-    """An entry that is not applied, or a base that moves back, is a bug of the caller."""
+    """Compacting an unapplied entry, or moving the base backwards, is an invalid write."""
     filled(machine.store, 10)
     machine.store.write([append(command(11))])
     for index in (11, 0):
@@ -137,8 +137,8 @@ def test_only_what_was_applied_is_compacted(machine: Machine) -> None:
         machine.store.write([CompactLog(GROUP, base(7))])
 
 
-def test_the_size_of_a_log_is_known_about(machine: Machine) -> None:
-    """A start knows about how large each log is without reading it."""
+def test_the_size_of_a_log_is_estimated(machine: Machine) -> None:
+    """Loading a replica estimates the size of its log without reading all of it."""
     assert machine.store.load(GROUP).log_bytes == 0
     filled(machine.store, 200)
     exact = sum(entry.skeleton_bytes for entry in all_entries(machine.store))
@@ -150,7 +150,7 @@ def test_the_size_of_a_log_is_known_about(machine: Machine) -> None:
 
 
 def test_a_snapshot_makes_the_receiver_equal(machine: Machine, follower: Machine) -> None:
-    """State, bodies, digest and configuration arrive; the old log and state are gone."""
+    """A snapshot transfers state, bodies, digest and configuration, and replaces the old data."""
     filled(machine.store, 300)
     filled(follower.store, 20, seed=2)
     follower.store.write([append(command(21)), SaveHardState(GROUP, HardState(7, REPLICA))])
@@ -179,7 +179,7 @@ def test_a_snapshot_makes_the_receiver_equal(machine: Machine, follower: Machine
 
 
 def test_a_snapshot_is_pinned_to_its_start(machine: Machine, follower: Machine) -> None:
-    """Writes and compaction that come while it is read do not show in it."""
+    """A snapshot does not reflect writes or compaction that happen while it is being read."""
     filled(machine.store, 200)
     expected = state_of(machine.store)
     source = machine.store.snapshot(GROUP)
@@ -192,7 +192,7 @@ def test_a_snapshot_is_pinned_to_its_start(machine: Machine, follower: Machine) 
 
 
 def test_an_entry_that_is_not_applied_is_not_sent(machine: Machine, follower: Machine) -> None:
-    """A body of the log that may still be truncated is no part of the state."""
+    """A snapshot omits the bodies of unapplied entries, which may still be truncated."""
     filled(machine.store, 10)
     machine.store.write([append(command(11, b"not committed"))])
     source = machine.store.snapshot(GROUP)
@@ -202,8 +202,10 @@ def test_an_entry_that_is_not_applied_is_not_sent(machine: Machine, follower: Ma
     assert follower.store.body(GROUP, 11, 0) is None
 
 
-def test_only_a_whole_and_newer_snapshot_is_installed(machine: Machine, follower: Machine) -> None:
-    """Row 16: not over what was applied; and never without all of its rows."""
+def test_only_a_complete_and_newer_snapshot_is_installed(
+    machine: Machine, follower: Machine
+) -> None:
+    """A snapshot is installed only if it is ahead of the applied index and has all its rows."""
     filled(machine.store, 10)
     filled(follower.store, 10, seed=2)
     source = machine.store.snapshot(GROUP)
@@ -216,13 +218,13 @@ def test_only_a_whole_and_newer_snapshot_is_installed(machine: Machine, follower
     with pytest.raises(InvalidWriteError, match="never reserved"):
         follower.store.write([install(generation + 1, ahead)])
     burnt = follower.store.burn_generation(GROUP)
-    with pytest.raises(InvalidWriteError, match="holds None"):
+    with pytest.raises(InvalidWriteError, match="contains None"):
         follower.store.write([install(burnt, ahead)])
     assert follower.store.applied(GROUP)[0] == 10
 
 
-def test_damage_on_the_way_is_detected(machine: Machine, follower: Machine) -> None:
-    """A flipped bit, a lost, doubled or swapped pack, a missing end: none becomes a replica."""
+def test_damage_in_transit_is_detected(machine: Machine, follower: Machine) -> None:
+    """A flipped bit, or a missing, duplicated or reordered pack, makes a snapshot fail."""
     filled(machine.store, 400)
     source = machine.store.snapshot(GROUP)
     packs, totals = packed(source)
@@ -251,8 +253,8 @@ def test_damage_on_the_way_is_detected(machine: Machine, follower: Machine) -> N
         sink.finish(totals, replace(source.applied, digest=bytes(16)))
 
 
-def test_a_damaged_sender_sends_nothing_whole(tmp_path: Path) -> None:
-    """Damage under a scan ends it with an error, never early."""
+def test_a_damaged_sender_never_completes_a_snapshot(tmp_path: Path) -> None:
+    """Reading a snapshot from a damaged store raises an error instead of ending early."""
     machine = machine_on("simulated", tmp_path)
     filled(machine.store, 50)
     machine.store.damage(keys.STATE, keys.state_prefix(GROUP, 1) + b"k00030")  # type: ignore[attr-defined]
@@ -262,8 +264,10 @@ def test_a_damaged_sender_sends_nothing_whole(tmp_path: Path) -> None:
     assert source.totals is None
 
 
-def test_leftovers_go_at_the_next_start(machine: Machine, follower: Machine) -> None:
-    """A snapshot that was received and never installed is removed, its number never given again."""
+def test_leftovers_are_removed_at_the_next_start(machine: Machine, follower: Machine) -> None:
+    """A snapshot that was never installed is removed at startup, and its generation is not
+    reused.
+    """
     filled(machine.store, 100)
     filled(follower.store, 5, seed=2)
     before = state_of(follower.store)
@@ -280,7 +284,9 @@ def test_leftovers_go_at_the_next_start(machine: Machine, follower: Machine) -> 
 
 
 def test_the_old_generation_stays_while_it_is_read(machine: Machine, follower: Machine) -> None:
-    """A reader finishes on what it began with; behind the last one the old rows go."""
+    """A view keeps its replaced generation readable, and the rows are deleted after the last
+    view.
+    """
     filled(machine.store, 50)
     filled(follower.store, 5, seed=2)
     reader = follower.store.view(GROUP)

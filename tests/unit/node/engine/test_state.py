@@ -1,4 +1,4 @@
-"""What a store promises about state, held by RocksDB and by the simulator's disk alike."""
+"""The guarantees of a store for applied state, on RocksDB and on the simulated disk."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from mailraft.node.engine.store import Store
 
 @pytest.fixture(params=KINDS)
 def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
-    """Each kind of disk in turn."""
+    """Yield a store on each kind of disk."""
     found = machine_on(request.param, tmp_path)
     yield found
     found.store.close()
@@ -52,7 +52,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]
 
 @pytest.fixture
 def store(machine: Machine) -> Store:
-    """The store of a machine that is not restarted."""
+    """Return the store, for a test that does not restart its machine."""
     return machine.store
 
 
@@ -60,7 +60,7 @@ def store(machine: Machine) -> Store:
 
 
 def test_effects_and_applied_index_are_one_write(machine: Machine) -> None:
-    """State, applied index and term are there together, at once and after a restart."""
+    """The state, applied index and term are written together, and survive a restart together."""
     machine.store.write(
         [
             append(command(2), command(3, term=2)),
@@ -78,7 +78,9 @@ def test_effects_and_applied_index_are_one_write(machine: Machine) -> None:
 
 
 def test_an_entry_is_applied_once(store: Store) -> None:
-    """An index at or below the applied one is refused; entries without effects may be left out."""
+    """An index at or below the applied index is rejected; entries without effects may be
+    skipped.
+    """
     store.write([apply(2, Put(b"a", b"1"))])
     for index in (2, 1, 0):
         with pytest.raises(InvalidWriteError):
@@ -89,13 +91,13 @@ def test_an_entry_is_applied_once(store: Store) -> None:
 
 
 def test_no_effect_can_cover_the_applied_index(machine: Machine) -> None:
-    """A state machine that deletes everything still has an applied index."""
+    """The applied index survives even if the state machine deletes every key."""
     machine.store.write([append(command(2)), apply(2, DeleteRange(*EVERYTHING))])
     assert machine.restart().applied(GROUP)[0] == 2
 
 
-def test_effects_are_carried_out_in_order(machine: Machine) -> None:
-    """What is put behind a range delete of the same entry is there, what was put before is not."""
+def test_effects_are_executed_in_order(machine: Machine) -> None:
+    """A range deletion removes the earlier puts of the same entry, but not the later ones."""
     machine.store.write([apply(2, *(Put(b"k%d" % i, b"old") for i in range(10)))])
     machine.store.write(
         [
@@ -116,7 +118,7 @@ def test_effects_are_carried_out_in_order(machine: Machine) -> None:
 
 
 def test_scans_are_half_open_and_go_both_ways(machine: Machine) -> None:
-    """A scan gives start <= key < end in order, and neither neighbours' keys nor the prefix."""
+    """A scan yields start <= key < end in order, without the prefix or other groups' keys."""
     machine.store.create_group(GROUP - 1, REPLICA, BIRTH)
     machine.store.create_group(GROUP + 1, REPLICA, BIRTH)
     wanted = [b"\0", b"a", b"a\0", b"ab", b"b", b"\xff\xfe"]
@@ -143,7 +145,7 @@ def test_scans_are_half_open_and_go_both_ways(machine: Machine) -> None:
 
 
 def test_a_scan_is_pinned_to_its_start(store: Store) -> None:
-    """Writes after scan() was called are not seen by it, even before its first pair."""
+    """A scan does not see writes made after scan() was called, even before its first pair."""
     store.write([apply(2, *(Put(b"k%d" % i, b"old") for i in range(6)))])
     view = store.view(GROUP)
     early, late = view.scan(b"k", b"l"), view.scan(b"k", b"l", reverse=True)
@@ -155,7 +157,7 @@ def test_a_scan_is_pinned_to_its_start(store: Store) -> None:
 
 
 def test_many_scans_keep_their_own_ends(store: Store) -> None:
-    """Scans that are open together each end where they were told to."""
+    """Scans that are open at the same time each stop at their own end key."""
     store.write([apply(2, *(Put(b"%04d" % i, b"x") for i in range(300)))])
     scans = [store.view(GROUP).scan(b"", b"%04d" % i, reverse=bool(i % 2)) for i in range(300)]
     assert [sum(1 for _ in scan) for scan in scans] == list(range(300))
@@ -165,7 +167,9 @@ def test_many_scans_keep_their_own_ends(store: Store) -> None:
 
 
 def test_equal_effects_give_equal_digests(machine: Machine) -> None:
-    """Replicas that applied the same entries agree, whatever disk and restarts they had."""
+    """Replicas that applied the same entries have equal digests, on any disk and across
+    restarts.
+    """
     twin = SimDisk(node=2)
     twin.create_group(OTHER, replica_id(2, 1), BIRTH)
     history: list[tuple[Effect, ...]] = [
@@ -210,8 +214,8 @@ def test_the_digest_is_the_documented_one() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_simulated_disk_answers_as_rocksdb_does(tmp_path: Path, seed: int) -> None:
-    """The same random writes, scans and restarts give the same answers on both."""
+def test_the_simulated_disk_behaves_like_rocksdb(tmp_path: Path, seed: int) -> None:
+    """The same random writes, scans and restarts give the same results on both kinds of disk."""
     chance = random.Random(seed)
     machines = [machine_on(kind, tmp_path) for kind in KINDS]
 

@@ -1,4 +1,4 @@
-"""What a store promises, held by RocksDB and by the simulator's disk alike."""
+"""The guarantees of a store for groups and logs, on RocksDB and on the simulated disk."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ from mailraft.node.engine.store import Store
 
 @pytest.fixture(params=KINDS)
 def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
-    """Each kind of disk in turn."""
+    """Yield a store on each kind of disk."""
     found = machine_on(request.param, tmp_path)
     yield found
     found.store.close()
@@ -60,15 +60,15 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]
 
 @pytest.fixture
 def store(machine: Machine) -> Store:
-    """The store of a machine that is not restarted."""
+    """Return the store, for a test that does not restart its machine."""
     return machine.store
 
 
 # ---- groups --------------------------------------------------------------------------------------
 
 
-def test_a_new_group_has_an_empty_log_behind_its_birth(store: Store) -> None:
-    """A new replica starts behind entry 1 of term 0, in term 0, having voted for nobody."""
+def test_a_new_group_has_an_empty_log(store: Store) -> None:
+    """A new replica has an empty log after entry 1 of term 0, and has not voted."""
     assert store.load(GROUP) == StoredLog(
         replica=REPLICA,
         base=LogBase(1, 0, BIRTH),
@@ -83,15 +83,15 @@ def test_a_new_group_has_an_empty_log_behind_its_birth(store: Store) -> None:
 
 
 def test_creating_the_same_group_again_changes_nothing(store: Store) -> None:
-    """A retried create_group keeps the log that is there."""
+    """Repeating create_group keeps the existing log."""
     store.write([append(command(2)), SaveHardState(GROUP, HardState(3, REPLICA))])
     store.create_group(GROUP, REPLICA, BIRTH)
     assert store.load(GROUP).last_index == 2
     assert store.load(GROUP).hard_state == HardState(3, REPLICA)
 
 
-def test_another_replica_of_a_group_is_refused(store: Store) -> None:
-    """A group that lives here under one replica id is never taken over by another."""
+def test_another_replica_of_a_group_is_rejected(store: Store) -> None:
+    """A group's replica cannot be replaced by one with another id or initial configuration."""
     with pytest.raises(GroupExistsError, match="group 7"):
         store.create_group(GROUP, replica_id(1, 2), BIRTH)
     with pytest.raises(GroupExistsError, match="configuration 2"):
@@ -100,7 +100,7 @@ def test_another_replica_of_a_group_is_refused(store: Store) -> None:
 
 
 def test_groups_are_listed_by_number(machine: Machine) -> None:
-    """Every group is found again after a restart, the highest possible number too."""
+    """Every group is listed after a restart, including the highest possible number."""
     for group in (2**32 - 1, 0, 300, 0x7B000000):
         machine.store.create_group(group, replica_id(1, group + 1), BIRTH)
     found = machine.restart().groups()
@@ -109,7 +109,7 @@ def test_groups_are_listed_by_number(machine: Machine) -> None:
 
 
 def test_a_group_that_is_not_here_is_an_error(store: Store) -> None:
-    """Nothing is read from or written to a group without a replica here."""
+    """Reading or writing a group that has no replica in the store raises UnknownGroupError."""
     with pytest.raises(UnknownGroupError):
         store.load(OTHER)
     with pytest.raises(UnknownGroupError):
@@ -122,7 +122,7 @@ def test_a_group_that_is_not_here_is_an_error(store: Store) -> None:
 
 
 def test_groups_do_not_see_each_other(store: Store) -> None:
-    """Log, bodies, state and hard state of one group are not those of its neighbours."""
+    """The log, bodies, state and hard state of one group are isolated from other groups."""
     store.create_group(OTHER, replica_id(1, 9), BIRTH)
     for group in (GROUP, OTHER):
         name = b"%d" % group
@@ -166,8 +166,8 @@ def test_entries_come_back_as_they_were_written(machine: Machine) -> None:
     assert store.load(GROUP).configurations == ((4, configuration),)
 
 
-def test_bodies_of_three_mebibytes_are_kept_whole(machine: Machine) -> None:
-    """The largest message comes back from the log and by its position."""
+def test_bodies_of_three_mebibytes_are_stored_intact(machine: Machine) -> None:
+    """The largest allowed body can be read through the log and by its position."""
     body = bytes(i * i % 251 for i in range(1024)) * 3 * 1024
     machine.store.write([append(command(2, b"small", body), command(3, body))])
     store = machine.restart()
@@ -177,8 +177,8 @@ def test_bodies_of_three_mebibytes_are_kept_whole(machine: Machine) -> None:
     assert store.body(GROUP, 4, 0) is None
 
 
-def test_entries_outside_the_log_answer_nothing(store: Store) -> None:
-    """Asking for more than there is gets what there is."""
+def test_indexes_outside_the_log_return_nothing(store: Store) -> None:
+    """A read beyond either end of the log returns only the entries that exist."""
     store.write([append(command(2), command(3), command(4))])
     log = store.log(GROUP)
     assert [e.index for e in log.entries(0, 3, NO_LIMIT)] == [2, 3]
@@ -190,7 +190,7 @@ def test_entries_outside_the_log_answer_nothing(store: Store) -> None:
 
 
 def test_entries_are_cut_by_bytes_but_never_to_none(store: Store) -> None:
-    """The entry that reaches the limit is the last one, and one always comes."""
+    """A read ends with the entry that reaches the byte limit, and returns at least one entry."""
     store.write([append(*(command(i, bytes(1000)) for i in range(2, 10)))])
     log = store.log(GROUP)
     size_bytes = command(2, bytes(1000)).size_bytes
@@ -199,7 +199,7 @@ def test_entries_are_cut_by_bytes_but_never_to_none(store: Store) -> None:
 
 
 def test_a_reader_follows_the_log(store: Store) -> None:
-    """A LogReader sees what is appended and truncated after it was made."""
+    """A LogReader sees appends and truncations that happen after it was created."""
     log = store.log(GROUP)
     store.write([append(command(2), command(3))])
     assert log.term(3) == 1
@@ -208,8 +208,8 @@ def test_a_reader_follows_the_log(store: Store) -> None:
     assert [e.index for e in log.entries(2, 9, NO_LIMIT)] == [2]
 
 
-def test_truncation_removes_entries_and_bodies_for_good(machine: Machine) -> None:
-    """After a truncation nothing of the removed entries is left, and the rest is."""
+def test_truncation_removes_entries_and_bodies_permanently(machine: Machine) -> None:
+    """Truncation removes the later entries and their bodies, and keeps the earlier ones."""
     machine.store.write([append(*(command(i, b"a%d" % i, b"b%d" % i) for i in range(2, 8)))])
     machine.store.write([TruncateLog(GROUP, 5)])
     for store in lives(machine):
@@ -221,7 +221,7 @@ def test_truncation_removes_entries_and_bodies_for_good(machine: Machine) -> Non
 
 
 def test_truncating_beyond_the_end_changes_nothing(store: Store) -> None:
-    """Removing what is not there is no error, and moves no end."""
+    """Truncating beyond the end of the log is not an error, and does not move the end."""
     store.write([append(command(2)), TruncateLog(GROUP, 9)])
     assert [e.index for e in all_entries(store)] == [2]
     store.write([append(command(3))])
@@ -229,7 +229,7 @@ def test_truncating_beyond_the_end_changes_nothing(store: Store) -> None:
 
 
 def test_entries_replaced_in_one_write_are_the_new_ones(machine: Machine) -> None:
-    """Truncate and append of the same indexes in one write end with the appended entries."""
+    """Truncating and appending the same indexes in one write leaves the appended entries."""
     machine.store.write([append(*(command(i, b"old", b"old too") for i in range(2, 6)))])
     machine.store.write(
         [TruncateLog(GROUP, 3), append(command(3, b"new", term=2), command(4, b"new", term=2))]
@@ -244,18 +244,18 @@ def test_entries_replaced_in_one_write_are_the_new_ones(machine: Machine) -> Non
         assert store.body(GROUP, 5, 0) is None
 
 
-def test_a_gap_or_an_overlap_in_the_log_is_refused(store: Store) -> None:
-    """A write that would leave a hole, or cover an entry, writes nothing at all."""
+def test_a_gap_or_an_overlap_in_the_log_is_rejected(store: Store) -> None:
+    """A batch whose append would leave a gap or overwrite an entry writes nothing at all."""
     store.write([append(command(2), command(3))])
     for wrong in ((command(5),), (command(3),), (command(4), command(6))):
-        with pytest.raises(InvalidWriteError, match="group 7: appends entry"):
+        with pytest.raises(InvalidWriteError, match="group 7: cannot append entry"):
             store.write([SaveHardState(GROUP, HardState(9)), append(*wrong)])
     assert store.load(GROUP).last_index == 3
     assert store.load(GROUP).hard_state == HardState(0)
 
 
 def test_applied_entries_are_never_truncated(store: Store) -> None:
-    """What was applied was committed, so no leader may remove it."""
+    """An applied entry is committed, so it cannot be truncated."""
     store.write([append(command(2), command(3)), apply(2)])
     for from_index in (0, 1, 2):
         with pytest.raises(InvalidWriteError, match="2 is committed"):
@@ -265,7 +265,7 @@ def test_applied_entries_are_never_truncated(store: Store) -> None:
 
 
 def test_a_changed_entry_is_detected(machine: Machine) -> None:
-    """An entry whose stored term, payload or body was changed is never handed out."""
+    """An entry whose stored term, payload or body was modified is never returned."""
     store = machine.store
     store.write([append(command(2), command(3, b"body"), command(4))])
     key = keys.log_entry(GROUP, 3)
@@ -278,28 +278,28 @@ def test_a_changed_entry_is_detected(machine: Machine) -> None:
     machine.overwrite(keys.LOG, key, good)
     assert len(all_entries(store)) == 3
     machine.overwrite(keys.BODY, keys.body(GROUP, 1, 3, 0), b"Body")
-    with pytest.raises(LogCorruptError, match="group 7, log entry 3: its checksum"):
+    with pytest.raises(LogCorruptError, match="group 7, log entry 3: the checksum"):
         all_entries(store)
 
 
 def test_a_missing_entry_or_body_is_detected(machine: Machine) -> None:
-    """A hole in the log is an error that names it, at its end too."""
+    """A missing entry or body raises an error that names it, even at the end of the log."""
     store = machine.store
     store.write([append(command(2), command(3, b"one", b"two"), command(4))])
     machine.overwrite(keys.BODY, keys.body(GROUP, 1, 3, 1), None)
-    with pytest.raises(LogCorruptError, match="group 7, log entry 3: its body 1 is missing"):
+    with pytest.raises(LogCorruptError, match="group 7, log entry 3: body 1 is missing"):
         all_entries(store)
     machine.overwrite(keys.LOG, keys.log_entry(GROUP, 3), None)
-    with pytest.raises(LogCorruptError, match="group 7, log entry 3: it is missing"):
+    with pytest.raises(LogCorruptError, match="group 7, log entry 3: the entry is missing"):
         all_entries(store)
-    with pytest.raises(LogCorruptError, match="group 7, log entry 3: it is missing"):
+    with pytest.raises(LogCorruptError, match="group 7, log entry 3: the entry is missing"):
         store.log(GROUP).term(3)
     machine.overwrite(keys.LOG, keys.log_entry(GROUP, 4), None)
-    with pytest.raises(LogCorruptError, match="group 7, log entry 4: it is missing"):
+    with pytest.raises(LogCorruptError, match="group 7, log entry 4: the entry is missing"):
         store.log(GROUP).entries(4, 4, NO_LIMIT)
 
 
-def test_a_log_that_ends_before_what_was_applied_is_refused(machine: Machine) -> None:
+def test_a_log_that_ends_before_the_applied_index_is_rejected(machine: Machine) -> None:
     """A replica whose state is ahead of its log does not start."""
     machine.store.write([append(command(2), command(3)), apply(3)])
     machine.overwrite(keys.LOG, keys.log_entry(GROUP, 3), None)
@@ -307,16 +307,16 @@ def test_a_log_that_ends_before_what_was_applied_is_refused(machine: Machine) ->
         machine.restart().load(GROUP)
 
 
-def test_a_log_without_its_first_entry_is_refused(machine: Machine) -> None:
-    """A hole right behind the base is seen at the start."""
+def test_a_log_without_its_first_entry_is_rejected(machine: Machine) -> None:
+    """A missing entry directly after the base is detected when the replica is loaded."""
     machine.store.write([append(command(2), command(3))])
     machine.overwrite(keys.LOG, keys.log_entry(GROUP, 2), None)
-    with pytest.raises(LogCorruptError, match="log entry 2: it is missing"):
+    with pytest.raises(LogCorruptError, match="log entry 2: the entry is missing"):
         machine.restart().load(GROUP)
 
 
 def test_the_checksum_is_the_documented_one() -> None:
-    """CRC-32C over index, term and kind little-endian, payload, and the bodies in order."""
+    """The entry checksum is the CRC-32C of the index, term, kind, payload and bodies, in order."""
     entry = Entry(1, 2, EntryKind.COMMAND, b"payload", (b"one", b"two"))
     plain = b"\1" + bytes(7) + b"\2" + bytes(7) + b"\2\0\0\0" + b"payloadonetwo"
     crc = 0xFFFFFFFF
@@ -331,14 +331,14 @@ def test_the_checksum_is_the_documented_one() -> None:
 
 
 def test_term_and_vote_survive_a_restart(machine: Machine) -> None:
-    """The last saved term and vote come back."""
+    """The last saved term and vote are restored after a restart."""
     machine.store.write([SaveHardState(GROUP, HardState(1, REPLICA))])
     machine.store.write([SaveHardState(GROUP, HardState(5)), SaveHardState(GROUP, HardState(5, 9))])
     assert machine.restart().load(GROUP).hard_state == HardState(5, 9)
 
 
 def test_terms_never_fall_and_votes_never_change(store: Store) -> None:
-    """A lower term, or a second vote in one term, is refused (Raft 5.1, 5.2)."""
+    """A lower term, or a second vote in one term, is rejected (Raft sections 5.1 and 5.2)."""
     store.write([SaveHardState(GROUP, HardState(5, 9))])
     for wrong in (HardState(4, 9), HardState(5, 8), HardState(5, 0)):
         with pytest.raises(InvalidWriteError):
@@ -347,11 +347,11 @@ def test_terms_never_fall_and_votes_never_change(store: Store) -> None:
     assert store.load(GROUP).hard_state == HardState(6)
 
 
-# ---- sequence numbers and the end ----------------------------------------------------------------
+# ---- sequence numbers and closing ----------------------------------------------------------------
 
 
-def test_flush_answers_what_it_made_durable(store: Store) -> None:
-    """A flush after a write answers at least the write's sequence number."""
+def test_flush_returns_the_durable_sequence_number(store: Store) -> None:
+    """A flush after a write returns at least the write's sequence number."""
     first = store.write([append(command(2))])
     assert store.flush() >= first
     second = store.write([append(command(3)), apply(2, Put(b"a", b"b"))])
@@ -361,15 +361,15 @@ def test_flush_answers_what_it_made_durable(store: Store) -> None:
     assert store.write([]) == second
 
 
-def test_sequence_numbers_go_on_after_a_restart(machine: Machine) -> None:
-    """A restart never answers a sequence number below one that was durable."""
+def test_sequence_numbers_continue_after_a_restart(machine: Machine) -> None:
+    """After a restart, the sequence number is never below one that was durable."""
     machine.store.write([append(command(2))])
     durable = machine.store.flush()
     assert machine.restart().sequence >= durable
 
 
-def test_a_closed_store_says_so(store: Store) -> None:
-    """Whoever still holds a log, a view or a scan of a closed store gets a clear error."""
+def test_a_closed_store_raises_a_clear_error(store: Store) -> None:
+    """Using a log, a view or a scan of a closed store raises StoreClosedError."""
     store.write([append(command(2)), apply(2, Put(b"a", b"b"))])
     log, view = store.log(GROUP), store.view(GROUP)
     store.close()

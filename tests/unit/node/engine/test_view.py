@@ -1,4 +1,4 @@
-"""Rows of a shard's state that are kept in memory never differ from those on disk."""
+"""The cached rows of a state view never differ from the rows on disk."""
 
 from __future__ import annotations
 
@@ -28,16 +28,14 @@ ROWS = [
 
 @pytest.fixture(params=KINDS)
 def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
-    """Each kind of disk in turn."""
+    """Yield a store on each kind of disk."""
     found = machine_on(request.param, tmp_path)
     yield found
     found.store.close()
 
 
-def test_what_is_read_is_what_was_written_last(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Whatever was kept before, and was put, removed, or removed with a range since."""
+def test_a_read_returns_the_latest_write(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A view returns the latest value of a cached row after puts, deletes and range deletes."""
     monkeypatch.setattr(view, "KEPT_ROWS_MAX", 7)
     chance, rows, read = random.Random(1), dict[bytes, bytes](), machine.store.view(GROUP)
     for index in range(2, 200):
@@ -60,8 +58,8 @@ def test_what_is_read_is_what_was_written_last(
     assert len(read._kept) <= 7
 
 
-def test_only_short_rows_of_accounts_and_mailboxes_are_kept(machine: Machine) -> None:
-    """So many of them are few bytes, and messages that are read once push none of them out."""
+def test_only_short_rows_of_accounts_and_mailboxes_are_cached(machine: Machine) -> None:
+    """The cache holds only short account and mailbox rows, so message reads evict nothing."""
     long = keys.mailbox_record(PREFIXES[0], 2)
     puts = [Put(key, b"x") for key in ROWS]
     puts.append(Put(long, bytes(view.KEPT_BYTES_MAX + 1)))
@@ -75,7 +73,7 @@ def test_only_short_rows_of_accounts_and_mailboxes_are_kept(machine: Machine) ->
 def test_a_pinned_view_shows_nothing_that_is_written_later(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By key and in scans either way, also where other reads come between their rows."""
+    """A pinned view ignores later writes in gets and in scans, even when they are interleaved."""
     monkeypatch.setattr(view, "ROWS_AT_ONCE", 3)
     rows = {key: b"then" + key for key in sorted(ROWS)[1:-1]}
     machine.store.write([append(command(2)), apply(2, *map(Put, rows, rows.values()))])
