@@ -24,7 +24,7 @@ def leader_is_killed() -> Scene:
     return scene
 
 
-def streams_to_a_living_leader_break() -> Scene:
+def streams_to_a_live_leader_break() -> Scene:
     """A live leader keeps its followers when their streams to it break (thesis section 9.6).
 
     Followers that receive its next heartbeat do not campaign, and the others reject the pre-vote of
@@ -54,7 +54,7 @@ def streams_to_a_living_leader_break() -> Scene:
     return scene
 
 
-def retiring_leader() -> Scene:
+def leader_shuts_down() -> Scene:
     """A stopping node transfers its leadership, never becomes leader again, and still votes."""
     scene = Scene(3)
     scene.elect(1)
@@ -77,7 +77,7 @@ def retiring_leader() -> Scene:
     return scene
 
 
-def heir_that_forgot() -> Scene:
+def no_transfer_to_a_rejoining_voter() -> Scene:
     """Leadership is never transferred to a rejoining voter, however complete its log is.
 
     Such a voter may not campaign, so the leader would stop without a successor.
@@ -100,7 +100,7 @@ def heir_that_forgot() -> Scene:
 
 FAILOVER_SCENARIOS: tuple[Scenario, ...] = (
     leader_is_killed,
-    streams_to_a_living_leader_break,
-    retiring_leader,
-    heir_that_forgot,
+    streams_to_a_live_leader_break,
+    leader_shuts_down,
+    no_transfer_to_a_rejoining_voter,
 )

@@ -92,7 +92,7 @@ def learners_have_no_vote() -> Scene:
     return scene
 
 
-def stranger_never_campaigns() -> Scene:
+def non_member_never_campaigns() -> Scene:
     """A replica that is not a member and knows no members does not elect itself."""
     scene = _led(3, spares=1)
     log = scene.log(4)
@@ -124,7 +124,7 @@ def promotion_waits_for_the_log() -> Scene:
     return scene
 
 
-def promotion_waits_for_an_answer() -> Scene:
+def promotion_waits_for_a_response() -> Scene:
     """A learner that has never responded is not promoted, however short the log is.
 
     With one voter lost, the group could commit nothing, not even the decision to create the
@@ -144,7 +144,7 @@ def promotion_waits_for_an_answer() -> Scene:
     return scene
 
 
-def promotion_waits_for_one_that_died() -> Scene:
+def dead_learner_is_not_promoted() -> Scene:
     """A learner that had caught up but no longer responds is not promoted.
 
     If a voter were lost as well, the group could commit nothing.
@@ -161,7 +161,7 @@ def promotion_waits_for_one_that_died() -> Scene:
     return scene
 
 
-def promotion_of_one_that_forgot() -> Scene:
+def rejoining_learner_is_not_promoted() -> Scene:
     """A learner that restarts with an empty disk is not promoted, however complete its log is.
 
     It would never vote, and would permanently weaken the majority.
@@ -180,7 +180,7 @@ def promotion_of_one_that_forgot() -> Scene:
     return scene
 
 
-def members_change_while_one_forgot() -> Scene:
+def membership_changes_during_rejoin() -> Scene:
     """A rejoining voter votes again after a membership change, once the voter count is odd.
 
     The proof in consensus/rejoin.py explains why an even count is not enough.
@@ -206,7 +206,7 @@ def members_change_while_one_forgot() -> Scene:
     return scene
 
 
-def change_that_needs_one_that_forgot() -> Scene:
+def uncommitted_change_does_not_end_rejoin() -> Scene:
     """An uncommitted configuration from a deposed leader does not let a voter finish rejoining.
 
     The leader was replaced with the help of a voter that then lost its disk, and it now removes its
@@ -258,7 +258,7 @@ def leader_removes_itself() -> Scene:
     return scene
 
 
-def leader_on_its_way_out_is_still_needed() -> Scene:
+def leader_being_removed_still_campaigns() -> Scene:
     """A deposed leader still campaigns if only its own log contains its uncommitted removal.
 
     Its log may be the only one that can win an election (thesis section 4.2.2).
@@ -280,7 +280,7 @@ def leader_on_its_way_out_is_still_needed() -> Scene:
     return scene
 
 
-def newcomer_wins_with_an_old_vote() -> Scene:
+def new_voter_wins_with_a_stale_voter() -> Scene:
     """A voter grants its vote to a new voter that it does not know yet.
 
     Otherwise a live majority could fail to elect a leader (thesis section 4.1, last paragraph).
@@ -317,15 +317,15 @@ MEMBERSHIP_SCENARIOS = (
     change_is_undone,
     change_survives_a_restart,
     learners_have_no_vote,
-    stranger_never_campaigns,
+    non_member_never_campaigns,
     promotion_waits_for_the_log,
-    promotion_waits_for_an_answer,
-    promotion_waits_for_one_that_died,
-    promotion_of_one_that_forgot,
-    members_change_while_one_forgot,
-    change_that_needs_one_that_forgot,
+    promotion_waits_for_a_response,
+    dead_learner_is_not_promoted,
+    rejoining_learner_is_not_promoted,
+    membership_changes_during_rejoin,
+    uncommitted_change_does_not_end_rejoin,
     leader_removes_itself,
-    leader_on_its_way_out_is_still_needed,
-    newcomer_wins_with_an_old_vote,
+    leader_being_removed_still_campaigns,
+    new_voter_wins_with_a_stale_voter,
     removed_node_disturbs_nobody,
 )

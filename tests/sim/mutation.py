@@ -30,7 +30,6 @@ class Mutant:
     """A named change to node/consensus, as a diff with each line under the name of its module."""
 
     name: str
-    row: int  # the number of the fault in the transcripts of the scenarios
     diff: str
 
     def changes(self) -> dict[str, list[tuple[str, str]]]:
@@ -50,7 +49,6 @@ class Mutant:
 
 COMMIT_BEFORE_OWN_FLUSH = Mutant(
     "commit before own flush",
-    5,
     """raft
     - if self.role == LEADER:
     + if False:""",
@@ -58,28 +56,24 @@ COMMIT_BEFORE_OWN_FLUSH = Mutant(
 MUTANTS = (
     Mutant(
         "reveal before flush",
-        1,
         """group
         - if kind in _RESTS_ON_NOTHING_NEW:
         + if True:""",
     ),
     Mutant(
         "truncate on every append",
-        2,
         """replication
         - previous, previous_term, entries = self._skip_known(previous, entries)
         + pass""",
     ),
     Mutant(
         "next index goes backwards",
-        3,
         """replication
         - raft.next_index[sender] = max(before, reply.match_index + 1)
         + pass""",
     ),
     Mutant(
         "count stale acknowledgements",
-        4,
         """group
         - if term < raft.term and not is_pre_vote:
         + if term < raft.term and not is_pre_vote and kind in _REQUESTS:
@@ -90,7 +84,6 @@ MUTANTS = (
     COMMIT_BEFORE_OWN_FLUSH,
     Mutant(
         "count votes twice",
-        6,
         """election
         - if raft.is_majority(self._votes | {raft.replica}):
         + if True:
@@ -100,7 +93,6 @@ MUTANTS = (
     ),
     Mutant(
         "no pre-vote",
-        7,
         """election
         - elif not (self._pre_vote_won or self._asked_by_leader) and raft.other_nodes:
         + elif False:
@@ -109,70 +101,60 @@ MUTANTS = (
     ),
     Mutant(
         "ignore lower terms",
-        7,
         """election
         - self._raft.send(to, term_notice=raft_pb2.TermNotice())
         + pass""",
     ),
     Mutant(
         "read without a round",
-        9,
         """reads
         - if self._raft.is_majority(current.confirmed | {self._raft.replica}):
         + if True:""",
     ),
     Mutant(
         "read before own commit",
-        9,
         """reads
         - return self._raft.journal.term(self._raft.commit_index) == self._raft.term
         + return True""",
     ),
     Mutant(
         "a non-member elects itself",
-        11,
         """election
         - index = journal.configuration_index
         + return True""",
     ),
     Mutant(
         "two changes at once",
-        11,
         """membership
         - if journal.configuration_index > raft.commit_index:
         + if False:""",
     ),
     Mutant(
         "keep a truncated configuration",
-        11,
         """membership
         - if found is raft.configuration:
         + if found.version <= raft.configuration.version:""",
     ),
     Mutant(
         "forget configurations at a restart",
-        11,
         """journal
         - self._configurations.extend(stored.configurations)
         + pass""",
     ),
     Mutant(
         "count learners",
-        11,
         """raft
         - for n in self.voters]
         + for n in self.peers]""",
     ),
     Mutant(
         "vote while rejoining",
-        12,
         """journal
         - self.amnesic, self.lost = stored.amnesic, stored.lost
         + self.amnesic, self.lost = False, stored.lost""",
     ),
     Mutant(
         "rewrite the log in place",
-        14,
         """snapshots
         - journal.compact(LogBase(through, term, journal.configuration_at(through)))
         + journal.compact(LogBase(through, term, journal.configuration_at(through))); \
@@ -183,7 +165,6 @@ MUTANTS = (
     ),
     Mutant(
         "install over the log",
-        16,
         """snapshots
         - installed = raft.journal.term(base.index) != base.term
         + installed = True""",

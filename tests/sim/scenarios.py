@@ -188,7 +188,7 @@ def duplicate_votes_of_five() -> Scene:
     return duplicate_votes(5)
 
 
-def vote_of_an_earlier_life() -> Scene:
+def vote_of_another_incarnation() -> Scene:
     """A vote from an incarnation that is not in the configuration does not count."""
     scene = Scene(3)
     scene.campaign(1)
@@ -459,7 +459,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     lower_term_is_answered,
     duplicate_votes_of_four,
     duplicate_votes_of_five,
-    vote_of_an_earlier_life,
+    vote_of_another_incarnation,
     vote_waits_for_the_disk,
     stale_acknowledgement,
     single_voter_flushes_first,

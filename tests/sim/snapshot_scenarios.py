@@ -20,7 +20,7 @@ def base_index(scene: Scene, number: int) -> int:
     return scene.disks[number].load(GROUP).base.index
 
 
-def behind_the_log() -> Scene:
+def follower_behind_the_log() -> Scene:
     """A follower that rejects an append at the base of its leader's log receives a snapshot.
 
     After the snapshot it receives entries as before.
@@ -47,7 +47,7 @@ def behind_the_log() -> Scene:
     return scene
 
 
-def snapshot_for_an_earlier_life() -> Scene:
+def snapshot_for_an_earlier_incarnation() -> Scene:
     """A snapshot is neither installed nor acknowledged if its receiver was recreated meanwhile.
 
     The next snapshot is installed normally.
@@ -173,8 +173,8 @@ def lost_disk() -> Scene:
 
 SNAPSHOT_SCENARIOS: tuple[Scenario, ...] = (
     lost_disk,
-    behind_the_log,
-    snapshot_for_an_earlier_life,
+    follower_behind_the_log,
+    snapshot_for_an_earlier_incarnation,
     late_snapshot,
     power_cut_while_compacting,
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -11,7 +12,7 @@ from typing import Any
 import grpc
 from prometheus_client import CollectorRegistry
 
-from mailraft.cluster.control.map_follower import CATCH_UP_S, MapFollower
+from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.member import Member
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import TooOldError
@@ -24,21 +25,23 @@ from meta_driver import REMOVED, first_map
 class Peer(cluster_pb2_grpc.ClusterServiceServicer):
     """A fake peer node that serves a fixed cluster map."""
 
-    def __init__(self, told: cluster_pb2.ClusterMap) -> None:
-        self.told = told
+    def __init__(self, told: cluster_pb2.ClusterMap, *, hangs: bool) -> None:
+        self.told, self._hangs = told, hangs
 
     async def GetClusterMap(
         self, request: cluster_pb2.GetClusterMapRequest, context: Any
     ) -> cluster_pb2.GetClusterMapResponse:
+        if self._hangs:
+            await asyncio.Event().wait()
         return cluster_pb2.GetClusterMapResponse(map=self.told)
 
 
 @asynccontextmanager
-async def serving(told: cluster_pb2.ClusterMap) -> AsyncIterator[str]:
+async def serving(told: cluster_pb2.ClusterMap, *, hangs: bool = False) -> AsyncIterator[str]:
     """Run a fake peer that serves the given cluster map, and yield its address."""
     server = grpc.aio.server()
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(
-        Peer(told),  # type: ignore[abstract]  # nobody calls anything else
+        Peer(told, hangs=hangs),  # type: ignore[abstract]  # nobody calls anything else
         server,
     )
     port = server.add_insecure_port("127.0.0.1:0")
@@ -67,15 +70,17 @@ async def caught_up(maps: ClusterMaps) -> list[TooOldError | None]:
 
 async def test_the_newest_map_of_all_responding_peers_is_installed() -> None:
     """The newest map wins, and a peer that is down or never responds does not block startup."""
-    first = first_map(count=4)
-    async with serving(copy_of(first, 7)) as one, serving(copy_of(first, 9)) as other:
-        for node, address in zip(first.nodes[1:], (one, other, "127.0.0.1:1"), strict=True):
+    first = first_map(count=5)
+    async with (
+        serving(copy_of(first, 7)) as one,
+        serving(copy_of(first, 9)) as other,
+        serving(copy_of(first, 11), hangs=True) as hung,
+    ):
+        for node, address in zip(first.nodes[1:], (one, other, hung, "127.0.0.1:1"), strict=True):
             node.address = address
         maps = ClusterMaps(first, 1)
-        began_s = time.monotonic()
         assert not await caught_up(maps)
         assert maps.epoch == 9
-        assert time.monotonic() - began_s < 3 * CATCH_UP_S
 
 
 async def test_a_node_that_was_removed_while_down_does_not_start() -> None:

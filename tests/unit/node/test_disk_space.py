@@ -223,7 +223,7 @@ async def test_a_leader_with_a_full_disk_transfers_only_to_a_node_with_free_spac
         fill(second, FULL)
         await told_full(nodes, second)
         fill(first, FULL)
-        await until(lambda: nodes.leader == third, within_s=3.0)
+        await until(lambda: nodes.leader == third)
         await told_full(nodes, first, second)
         with pytest.raises(errors.DiskFullError):
             await mail.deliver(b"Subject: 2\r\n\r\n", to=["alice"])

@@ -23,7 +23,7 @@ from tidy import modules
 RECEIVER = """
 import sys
 from pathlib import Path
-from mailraft.node.runtime import failpoints
+from mailraft.node.common import failpoints
 from mailraft.node.engine.store import Store
 from mailraft.node.common.interfaces import *
 
@@ -142,8 +142,7 @@ def test_kill_9_at_any_point_leaves_an_intact_replica(
 def test_the_environment_variable_arms_failpoints() -> None:
     """MAILRAFT_FAILPOINTS takes effect in every process that imports the node."""
     code = (
-        "from mailraft.node.runtime import failpoints\n"
-        "failpoints.hit('apply.after'); print('alive')"
+        "from mailraft.node.common import failpoints\nfailpoints.hit('apply.after'); print('alive')"
     )
     line = [sys.executable, "-c", code]
     environment = {**os.environ, failpoints.VARIABLE: "apply.after=kill"}

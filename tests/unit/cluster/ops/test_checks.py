@@ -247,7 +247,7 @@ async def test_suspects_are_bounded(nodes: Nodes, monkeypatch: pytest.MonkeyPatc
         list(BodyAudit(nodes.store(1), SHARD).steps())
     status, told = await check(nodes, "blobs")
     assert status == UNAVAILABLE
-    assert "not checked: RESOURCE_EXHAUSTED more than 3 bodies are not counted" in told
+    assert "not checked: RESOURCE_EXHAUSTED more than 3 bodies have no reference count" in told
 
 
 @pytest.mark.timeout(90)

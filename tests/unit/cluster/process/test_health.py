@@ -44,7 +44,7 @@ async def test_without_a_majority(nodes: Nodes) -> None:
     left, *others = [*sorted({1, 2, 3} - {nodes.leader}), nodes.leader]
     for number in others:
         await nodes.stop(number)
-    await until(lambda: wrong(nodes, left) == {"leaders": f"none known of shard {SHARD}"})
+    await until(lambda: wrong(nodes, left) == {"leaders": f"no leader is known for shard {SHARD}"})
     await nodes.start(others[0])
     await until(lambda: not wrong(nodes, left))
 
@@ -59,7 +59,7 @@ async def test_a_node_that_is_still_fetching_its_data(nodes: Nodes) -> None:
         await nodes.stop(empty)
         shutil.rmtree(nodes.folder(empty))
         await nodes.start(empty)
-        assert wrong(nodes, empty)["data"] == f"not all here yet of shard {SHARD}"
+        assert wrong(nodes, empty)["data"] == f"still catching up on shard {SHARD}"
         await until(lambda: not wrong(nodes, empty))
         [fetched] = nodes.running[empty].replicas()
         assert fetched.applied_index >= held.applied_index
@@ -68,7 +68,7 @@ async def test_a_node_that_is_still_fetching_its_data(nodes: Nodes) -> None:
 async def test_a_stopped_replica(nodes: Nodes) -> None:
     """A node with a stopped replica is not ready."""
     next(iter(nodes.running[1].replicas())).stop("simulated damage")
-    assert wrong(nodes, 1) == {"replicas": f"stopped: of shard {SHARD}"}
+    assert wrong(nodes, 1) == {"replicas": f"the replica has stopped for shard {SHARD}"}
 
 
 async def test_a_disk_that_hangs(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,7 +86,11 @@ async def test_a_disk_that_hangs(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(store, "flush", hang)
     async with nodes.client() as mail:
         await mail.create_account("alice")
-        await until(lambda: wrong(nodes, leader).get("disk", "").startswith("a flush takes 0."))
+        await until(
+            lambda: (
+                wrong(nodes, leader).get("disk", "").startswith("a flush has been running for 0.")
+            )
+        )
         await until(lambda: "disk" not in wrong(nodes, leader))
 
 

@@ -213,7 +213,7 @@ def test_only_a_complete_and_newer_snapshot_is_installed(
     with pytest.raises(InvalidWriteError, match="snapshot of 10 over 10"):
         follower.store.write([install(generation, source.applied)])
     ahead = replace(source.applied, index=12)
-    with pytest.raises(InvalidWriteError, match="holds"):
+    with pytest.raises(InvalidWriteError, match="contains"):
         follower.store.write([install(generation, ahead)])
     with pytest.raises(InvalidWriteError, match="never reserved"):
         follower.store.write([install(generation + 1, ahead)])
