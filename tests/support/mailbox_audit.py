@@ -1,4 +1,7 @@
-"""Counts everything of a shard anew and compares: there is no repair command, so this must hold."""
+"""Recompute all counters and indexes of a shard and compare them with the stored ones.
+
+There is no repair command for these values, so they must always be correct.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +21,9 @@ _Members = dict[int, list[tuple[record_pb2.MessageRecord, record_pb2.MembershipR
 
 
 def audit(view: View, bodies: Iterable[_Position]) -> None:
-    """Raises AssertionError at the first number that a full scan does not confirm. `bodies` are
-    all that are stored.
+    """Raise AssertionError at the first stored value that a full scan does not confirm.
+
+    `bodies` must list the positions of all stored bodies.
     """
     references: Counter[_Position] = Counter()
     after = ""
@@ -36,7 +40,7 @@ def audit(view: View, bodies: Iterable[_Position]) -> None:
 
 
 def _audit_bodies(view: View, references: Counter[_Position], bodies: set[_Position]) -> None:
-    """Invariant 14: what is referred to is there, and what is there is referred to or free."""
+    """Check invariant 14: referenced bodies exist, and every stored body is referenced or free."""
     counted, waiting = {}, set()
     for key, value in view.scan(keys.blob(0, 0), keys.request_bucket(0)):
         blob = record_pb2.BlobRecord.FromString(value)
@@ -57,15 +61,15 @@ def _audit_bodies(view: View, references: Counter[_Position], bodies: set[_Posit
     rows = {keys.free_body_of(key) for key, _ in _below(view, keys.free_body(0)[:3])}
     assert waiting <= rows
     free = {(index, ordinal) for _, index, ordinal in rows}
-    assert len(free) == len(rows), "a body is free once"
+    assert len(free) == len(rows), "a body is on the free list more than once"
     used = set(references)
     assert used <= bodies, f"referenced bodies are missing: {used - bodies}"
-    assert not used & free, "a body is free or in use"
-    assert bodies == used | free, f"nobody knows of bodies {bodies - used - free}"
+    assert not used & free, "a body is both referenced and on the free list"
+    assert bodies == used | free, f"bodies are neither referenced nor free: {bodies - used - free}"
 
 
 def _parts(view: View) -> Counter[_Position]:
-    """What uploads that are not finished refer to, and blobs of several bodies behind the first."""
+    """Count body references from unfinished uploads and from the later parts of split blobs."""
     found: Counter[_Position] = Counter()
     for key, value in view.scan(keys.account_prefix(0, b"")[:2], keys.SHARD_ROWS):
         if key[3 + key[2]] != keys.upload(b"")[0]:
@@ -82,7 +86,7 @@ def _parts(view: View) -> Counter[_Position]:
 
 
 def _being_deleted(view: View) -> Counter[_Position]:
-    """What messages of deleted accounts still refer to; those accounts have a chore each."""
+    """Count body references from deleted accounts that still have a cleanup task scheduled."""
     found: Counter[_Position] = Counter()
     for key, _ in _below(view, keys.chore(0)[:3]):
         due_ms, kind, name, _ = keys.chore_of(key)
@@ -104,7 +108,7 @@ def _being_deleted(view: View) -> Counter[_Position]:
 
 
 class _Audit:
-    """One account."""
+    """The audit of a single account."""
 
     def __init__(self, view: View, name: str, account: record_pb2.AccountRecord) -> None:
         self.view, self.name, self.account = view, name, account
@@ -142,7 +146,7 @@ class _Audit:
     def members(self) -> _Members:
         members: _Members = defaultdict(list)
         for message in self.messages:
-            assert message.memberships, "a message is in a mailbox"
+            assert message.memberships, "a message belongs to no mailbox"
             assert list(message.keywords) == sorted(set(message.keywords))
             assert message.modseq <= self.account.modseq
             for membership in message.memberships:
@@ -166,14 +170,14 @@ class _Audit:
             keys.mailbox_name(self.prefix, box.parent, box.name.encode()): box.mailbox
             for box in mailboxes
         }
-        assert len(names) == len(mailboxes), "siblings have different names"
+        assert len(names) == len(mailboxes), "sibling mailboxes have the same name"
         assert self.numbers(keys.mailbox_name(self.prefix, 0)[:-4]) == names
         roles = {
             keys.mailbox_role(self.prefix, box.role): box.mailbox for box in mailboxes if box.role
         }
         assert self.numbers(keys.mailbox_role(self.prefix, 0)[:-4]) == roles
         assert self.account.doomed_mailboxes == len(self.doomed)
-        assert members.keys() <= self.doomed, "memberships of mailboxes that are not there"
+        assert members.keys() <= self.doomed, "memberships refer to mailboxes that do not exist"
         for number in self.doomed:
             assert self.has_chore(chores.NOW, chores.CLEAR_MAILBOX, number)
         alive = {box.mailbox for box in mailboxes} | self.doomed
@@ -181,7 +185,7 @@ class _Audit:
             head = len(self.prefix) + 1
             for key in self.rows(family(self.prefix, 0)[:head]):
                 number = int.from_bytes(key[head : head + 4])
-                assert number in alive, f"{family.__name__} rows of a mailbox that is gone"
+                assert number in alive, f"{family.__name__} rows remain for a deleted mailbox"
 
     def numbers(self, prefix: bytes) -> dict[bytes, int]:
         return {key: int.from_bytes(value) for key, value in self.rows(prefix).items()}
@@ -210,7 +214,7 @@ class _Audit:
             dict(zip((each[column] for each in places), targets, strict=True))
             for column in range(3)
         )
-        assert len(by_uid) == len(members), "one UID names one message"
+        assert len(by_uid) == len(members), "two messages have the same UID"
         assert self.rows(keys.uid_mailbox(prefix, number)) == by_uid
         assert self.rows(keys.received_mailbox(prefix, number)) == by_time
         assert self.rows(keys.touched(prefix, number)[:-12]) == by_change
@@ -227,8 +231,8 @@ class _Audit:
     def check_vanished(self, mailbox: record_pb2.MailboxRecord, present: set[int]) -> None:
         rows = self.rows(keys.vanished(self.prefix, mailbox.mailbox)[:-12])
         gone = [keys.mailbox_change_of(key)[1] for key in rows]
-        assert len(gone) == len(set(gone)), "a UID vanishes once"
-        assert not present & set(gone), "a UID that vanished never comes back"
+        assert len(gone) == len(set(gone)), "a UID is recorded as vanished more than once"
+        assert not present & set(gone), "a vanished UID is in use again"
         assert all(uid < mailbox.uid_next for uid in gone)
         if not self.account.trimmed_modseq:
             assert present | set(gone) == set(range(1, mailbox.uid_next))
@@ -252,7 +256,7 @@ class _Audit:
     def check_changes(self) -> None:
         modseqs = [keys.U64.unpack(key[-8:])[0] for key in self.rows(keys.change(self.prefix)[:-8])]
         held = range(self.account.trimmed_modseq + 1, self.account.modseq + 1)
-        assert modseqs == list(held), "every MODSEQ has its change record"
+        assert modseqs == list(held), "the change records do not match the retained MODSEQs"
         assert bool(self.account.trim_due_ms) == bool(modseqs)
         if modseqs:
             assert self.has_chore(self.account.trim_due_ms, chores.TRIM_CHANGES)
@@ -265,7 +269,7 @@ class _Audit:
         expires, at = set(), set()
         for row in self.kept:
             number = row.message.message
-            assert number not in alive, "a message is there or expunged"
+            assert number not in alive, "a message is both live and expunged"
             expires.add(keys.expires(prefix, row.expires_ms, number))
             boxes = {0, *(place.mailbox for place in row.message.memberships)}
             at |= {keys.expunged_at(prefix, box, row.modseq, number) for box in boxes}
@@ -289,7 +293,7 @@ class _Audit:
         assert {place: count for place, count in counted.items() if count} == dict(access)
         for place in uploaded:
             row = self.view.get(keys.blob(*place))
-            assert row is not None, "what was uploaded is there for as long as it can be read"
+            assert row is not None, "an account has access to an uploaded blob that does not exist"
             assert record_pb2.BlobRecord.FromString(row).upload_account_id == self.name
         for key, value in self.rows(keys.upload(self.prefix)).items():
             upload = record_pb2.UploadRecord.FromString(value)

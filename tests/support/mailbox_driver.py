@@ -1,5 +1,7 @@
-"""What the contract tests talk to, so that the same tests can run against a state machine alone,
-a node and a cluster. Everything here is plain data: no record, no stub, no id of one level.
+"""The interface through which the contract tests access a mail store.
+
+The same tests run against a bare state machine, a node and a cluster. All types here are therefore
+plain data, without the records, stubs or ID formats of any one layer.
 """
 
 from __future__ import annotations
@@ -8,13 +10,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-START_MS = 1_750_000_000_000  # where the clocks of tests begin
+START_MS = 1_750_000_000_000  # the initial time of the test clocks
 DAY_MS = 24 * 3600 * 1000
 INBOX_ROLE = 1
 
 
 def request_id(number: int, time_ms: int = START_MS) -> bytes:
-    """A UUIDv7 (RFC 9562 section 5.7) that is the same in every run."""
+    """Return a deterministic UUIDv7 (RFC 9562 section 5.7) for use as a request ID."""
     tail = number.to_bytes(10, "big")
     return (
         time_ms.to_bytes(6, "big")
@@ -23,7 +25,7 @@ def request_id(number: int, time_ms: int = START_MS) -> bytes:
     )
 
 
-# ---- calls: values, so that several can travel together --------------------------------------
+# ---- calls, represented as values so that they can be batched ------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,7 @@ class CreateMailbox:
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """How long and how many messages stay in a mailbox."""
+    """The retention rule of a mailbox: how long it keeps messages, and how many."""
 
     expunge_after_ms: int = 0
     messages_max: int = 0
@@ -63,12 +65,12 @@ class Rule:
 
 @dataclass(frozen=True, slots=True)
 class UpdateMailbox:
-    """None: as it is."""
+    """A call that updates a mailbox. Fields that are None are left unchanged."""
 
     account: str
     mailbox: str
     name: str | None = None
-    parent: str | None = None  # "": to the top
+    parent: str | None = None  # "" moves the mailbox to the top level
     role: int | None = None
     subscribed: bool | None = None
     rule: Rule | None = None
@@ -94,7 +96,7 @@ class DeleteAccount:
 @dataclass(frozen=True, slots=True)
 class To:
     account: str
-    mailboxes: tuple[str, ...] = ()  # ids; none: the inbox
+    mailboxes: tuple[str, ...] = ()  # mailbox IDs; empty means INBOX
     keywords: tuple[str, ...] = ()
 
 
@@ -111,7 +113,7 @@ class Deliver:
 @dataclass(frozen=True, slots=True)
 class Item:
     raw: bytes = b""
-    blob: str = ""  # instead of raw: a body that the account may read
+    blob: str = ""  # an alternative to `raw`: a stored body that the account may read
     mailboxes: tuple[str, ...] = ()
     keywords: tuple[str, ...] = ()
     received_ms: int = 0
@@ -128,12 +130,12 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class Which:
-    """Messages by id, or by UID of a mailbox."""
+    """A selection of messages, either by ID or by UID ranges in a mailbox."""
 
     ids: tuple[str, ...] = ()
     mailbox: str = ""
     uids: tuple[tuple[int, int], ...] = ()
-    uid_validity: int = 0  # 0: the one that the mailbox has
+    uid_validity: int = 0  # 0 means the mailbox's current UIDVALIDITY
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +189,11 @@ class Expunge:
 
 @dataclass(frozen=True, slots=True)
 class Undelete:
-    """By id; without ids what was expunged since a time, from a mailbox or from any."""
+    """A call that restores expunged messages.
+
+    Without `ids`, it restores the messages expunged since `since_ms` from `mailbox`, or from any
+    mailbox if that is empty.
+    """
 
     account: str
     ids: tuple[str, ...] = ()
@@ -199,10 +205,10 @@ class Undelete:
 
 @dataclass(frozen=True, slots=True)
 class BeginUpload:
-    """An upload is named by its request, within its account."""
+    """A call that starts an upload, which its request ID identifies within the account."""
 
     account: str
-    raw: bytes  # what is going to come
+    raw: bytes  # the complete content that will be uploaded
     request: bytes
 
 
@@ -222,7 +228,7 @@ class DropUpload:
 
 @dataclass(frozen=True, slots=True)
 class Upload:
-    """From the beginning to the end, as callers of the API do it."""
+    """A call that performs a complete upload, as a client of the API does."""
 
     account: str
     raw: bytes
@@ -255,7 +261,7 @@ Call = (
 
 @dataclass(frozen=True, slots=True, order=True)
 class State:
-    """Ordered as the states of an account are."""
+    """An account state, ordered by incarnation and then by MODSEQ."""
 
     incarnation: tuple[int, int]
     modseq: int
@@ -263,7 +269,7 @@ class State:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """The name of an ErrorReason without its prefix."""
+    """A rejected call. `reason` is the name of an ErrorReason without its prefix."""
 
     reason: str
 
@@ -288,9 +294,9 @@ class Stored:
 class Changed:
     message: str
     modseq: int
-    keywords: tuple[str, ...] = ()  # of ModifyKeywords
+    keywords: tuple[str, ...] = ()  # set by ModifyKeywords
     deleted: bool = False
-    places: tuple[Place, ...] = ()  # of UpdateMemberships
+    places: tuple[Place, ...] = ()  # set by UpdateMemberships
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,34 +304,34 @@ class Mapped:
     message: str
     source_uid: int
     place: Place
-    made: str = ""  # of a duplicate
+    made: str = ""  # the ID of the new message, if the copy is a duplicate
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
     state: State
-    mailbox: str = ""  # of CreateMailbox
-    stored: tuple[Stored, ...] = ()  # of Append; of Deliver in Delivered
+    mailbox: str = ""  # set by CreateMailbox
+    stored: tuple[Stored, ...] = ()  # set by Append, and by Deliver for each recipient
     changed: tuple[Changed, ...] = ()
-    modified: tuple[str, ...] = ()  # ids that failed unchanged_since
-    missing: tuple[str, ...] = ()  # ids that name nothing
+    modified: tuple[str, ...] = ()  # IDs that failed the unchanged_since condition
+    missing: tuple[str, ...] = ()  # IDs that match no message
     mapped: tuple[Mapped, ...] = ()
     destroyed: tuple[str, ...] = ()
     vanished: tuple[tuple[int, int], ...] = ()
     restored: tuple[str, ...] = ()
-    rest: int = 0  # by UID: the first that was not reached
-    offset: int = 0  # of an upload: what is there
-    blob: str = ""  # of an upload, once all is there
+    rest: int = 0  # for a UID selection, the first UID that was not processed
+    offset: int = 0  # for an upload, the number of bytes received
+    blob: str = ""  # for an upload, the blob once it is complete
 
 
 @dataclass(frozen=True, slots=True)
 class Delivered:
-    each: tuple[Done | Refusal, ...]  # one a recipient, in order
+    each: tuple[Done | Refusal, ...]  # one result per recipient, in order
 
 
 Outcome = Done | Delivered | Refusal
 
-# ---- what can be seen ------------------------------------------------------------------------
+# ---- results of reads ----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -362,33 +368,34 @@ class MessageSeen:
     size_bytes: int
     keywords: tuple[str, ...]
     received_ms: int
-    deleted: bool = False  # in the mailbox that was listed
+    deleted: bool = False  # the \Deleted flag in the listed mailbox
     mailboxes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
     modseq: int
-    changes: tuple[tuple[str, str, str], ...]  # (object, created | updated | destroyed, id)
+    # Each tuple holds the object kind, "created", "updated" or "destroyed", and the ID.
+    changes: tuple[tuple[str, str, str], ...]
 
 
 class Driver(Protocol):
-    """A mail store under test."""
+    """The interface of a mail store under test."""
 
     def run(self, *calls: Call) -> list[Outcome]:
-        """Carries out calls that travel together, in order."""
+        """Run the calls in order as one batch, and return one outcome per call."""
 
     def at(self, time_ms: int) -> None:
-        """Sets the wall clock of whoever proposes."""
+        """Set the wall clock that timestamps proposed commands."""
 
     def work(self) -> int:
-        """Lets all work that is due by now be done; how many steps it took."""
+        """Run all maintenance tasks scheduled up to now, and return the number of steps."""
 
     def message(self, account: str, message: str) -> MessageSeen | Refusal:
-        """By id; uid 0."""
+        """Return a message by its ID. The `uid` of the result is 0."""
 
     def body_count(self) -> int:
-        """How many bodies are stored, referred to or not."""
+        """Return the number of stored bodies, including unreferenced ones."""
 
     def account(self, account: str) -> AccountSeen | Refusal: ...
 
@@ -397,15 +404,18 @@ class Driver(Protocol):
     def messages(
         self, account: str, mailbox: str, *, order: str = "uid", page_size: int = 3
     ) -> Sequence[MessageSeen]:
-        """All messages of a mailbox, page by page. Orders: uid, -uid, received, -received."""
+        """Return all messages of a mailbox, read page by page.
+
+        `order` is one of "uid", "-uid", "received" and "-received".
+        """
 
     def uids(self, account: str, mailbox: str) -> Sequence[tuple[int, int]]: ...
 
     def fetch(self, account: str, blob: str) -> bytes | Refusal:
-        """The raw bytes."""
+        """Return the uncompressed content of a blob."""
 
     def changes(self, account: str) -> Sequence[Change]:
-        """The whole change feed, oldest first."""
+        """Return the account's complete change feed, oldest change first."""
 
     def audit(self) -> None:
-        """Fails unless everything that is counted equals a full scan."""
+        """Fail unless all stored counters and indexes agree with a full scan."""

@@ -1,4 +1,4 @@
-"""Drives the meta group's state machine: two replicas, fed the same entries, that never differ."""
+"""A test driver that applies the same entries to two replicas of the meta state machine."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ REMOVED = cluster_pb2.NODE_STATE_REMOVED
 
 
 def node(number: int, **more: object) -> cluster_pb2.Node:
-    """As an operator adds it; the number is only in its name."""
+    """Return a node as an operator would add it. `number` sets its name and address, not its ID."""
     made = cluster_pb2.Node(name=f"n{number}", address=f"n{number}:1", weight_milli=1_000)
     for name, value in more.items():
         setattr(made, name, value)
@@ -25,13 +25,13 @@ def node(number: int, **more: object) -> cluster_pb2.Node:
 
 
 def first_map(count: int = 4, shards: int = 3, **more: object) -> cluster_pb2.ClusterMap:
-    """That a cluster begins with."""
+    """Return the initial cluster map for `count` active nodes."""
     there = [node(number, id=number, state=ACTIVE, **more) for number in range(1, count + 1)]
     return mapfile.make(there, shards, cluster_id="c")
 
 
 class Meta:
-    """Two replicas of the meta group that must never differ."""
+    """Two replicas of the meta group's state machine, compared after every entry."""
 
     def __init__(self, first: cluster_pb2.ClusterMap | None = None) -> None:
         self.machine, self.views, self.index = (
@@ -56,7 +56,7 @@ class Meta:
         return found
 
     def apply(self, *commands: meta_pb2.MetaCommand) -> list[meta_pb2.MetaReply]:
-        """Commands as one entry."""
+        """Apply the commands as one log entry and return their replies."""
         payload, _ = self.machine.encode([Proposal(each) for each in commands])
         self.index += 1
         entry = Entry(self.index, 1, EntryKind.COMMAND, payload)
@@ -128,7 +128,7 @@ class Meta:
 
 
 def refused(reply: meta_pb2.MetaReply) -> str:
-    """Why; empty: it was not."""
+    """Return the name of the reason for a rejection, or "" if the command was accepted."""
     if not reply.HasField("refusal"):
         return ""
     known = error_pb2.ErrorReason.DESCRIPTOR.values_by_number
@@ -136,5 +136,5 @@ def refused(reply: meta_pb2.MetaReply) -> str:
 
 
 def request_id(time_ms: int = START_MS, number: int = 1) -> bytes:
-    """UUIDv7 of a time."""
+    """Return a UUIDv7 request ID with the given timestamp."""
     return (time_ms << 80 | 7 << 76 | 2 << 62 | number).to_bytes(16)

@@ -1,4 +1,4 @@
-"""Code of the product with some text replaced, for tests that must see what then goes wrong."""
+"""Temporarily mutate product code, so that tests can verify that they detect the bug."""
 
 from __future__ import annotations
 
@@ -13,18 +13,20 @@ from mailraft.node.native.library import core
 
 @contextlib.contextmanager
 def mutated(module_name: str, *changes: tuple[str, str]) -> Iterator[None]:
-    """Each change is a text and what it becomes. The module's functions get the mutated code in
-    place, so it counts wherever they were imported. Nothing of the module runs again.
+    """Apply (old, new) text replacements to a module's source while the block runs.
+
+    The code objects of the module's functions are replaced in place, so the mutation takes effect
+    wherever they were imported. The module's top-level code is not run again.
     """
     module = importlib.import_module(module_name)
     source = inspect.getsource(module)
     for old, new in changes:
-        assert old in source, f"{module_name} has no {old!r} any more"
+        assert old in source, f"{module_name} no longer contains {old!r}"
         source = source.replace(old, new)
     compiled = compile(source, f"<{module_name}>", "exec")
     codes = {code.co_qualname: code for code in _codes(compiled)}
     before = [(function, function.__code__) for function in _functions(module, module)]
-    why_not, core.why_not = core.why_not, "it would go round the mutant"
+    why_not, core.why_not = core.why_not, "disabled because it would bypass the mutant"
     try:
         for function, _ in before:
             function.__code__ = codes.get(function.__qualname__, function.__code__)
@@ -43,7 +45,7 @@ def _codes(code: CodeType) -> Iterator[CodeType]:
 
 
 def _functions(module: ModuleType, owner: object) -> Iterator[FunctionType]:
-    """Those that a module defines, in its classes too."""
+    """Yield the functions that a module defines, including the methods of its classes."""
     for member in list(vars(owner).values()):  # tidy: a plain dict
         value = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
         if getattr(value, "__module__", "") != module.__name__:

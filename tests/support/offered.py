@@ -1,6 +1,6 @@
-"""Lists what programs outside may use.
+"""List the public interface: CLI commands, client API, settings and metrics.
 
-At a release: python tests/support/offered.py > tests/data/offered/VERSION.txt
+At each release, run: python tests/support/offered.py > tests/data/offered/VERSION.txt
 """
 
 import enum
@@ -18,7 +18,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 
 def offered():
-    """By name, the flags, arguments, labels or members of each thing."""
+    """Map each public name to its flags, arguments, labels or members."""
     return dict([*_commands("mailraft", typer.main.get_command(app)), *_client(), *_tables()])
 
 
@@ -48,7 +48,7 @@ def _client():
 
 
 def _arguments(function):
-    """With their places, where a caller may leave their names out."""
+    """Return a function's argument names, with the position of each positional argument."""
     if not inspect.isfunction(function):
         return []
     found = []
@@ -64,7 +64,7 @@ def _arguments(function):
 
 
 def _tables():
-    """`make lint` holds these pages to the code."""
+    """Yield the settings and metrics from the docs, which `make lint` checks against the code."""
     settings = (DOCS / "configuration.md").read_text("utf-8")
     for name in re.findall(r"^\| `(\w+)`", settings, re.MULTILINE):
         yield f"setting {name}", []

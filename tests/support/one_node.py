@@ -1,7 +1,7 @@
-"""A whole storage node in this process: store, consensus with one voter, services, a real port.
+"""A complete storage node in the test process: store, single-voter Raft and gRPC services.
 
-Its wall clock is the test's, and upkeep is done when the test asks for it. Nothing in it moves but
-while somebody waits for a call.
+The test controls the node's wall clock and triggers its maintenance. The node runs only while the
+test waits for a call.
 """
 
 from __future__ import annotations
@@ -31,12 +31,13 @@ T = TypeVar("T")
 
 SHARD = 1
 DEADLINE_S = 20.0
-TURNS_MAX = 10_000  # of upkeep that is due at one time: past it it never ends
-MEMORY = Path("/dev/shm")  # what a flush costs is no part of the contract
+TURNS_MAX = 10_000  # more maintenance passes than this at one time indicate an endless loop
+# The contract does not cover the cost of a flush, so the data is kept in memory.
+MEMORY = Path("/dev/shm")
 
 
 class _Node(NodeServer):
-    """With a clock that is set, and no upkeep by itself."""
+    """A node with a settable clock and without automatic maintenance."""
 
     clock_ms = START_MS
 
@@ -48,7 +49,7 @@ class _Node(NodeServer):
 
 
 class OneNode:
-    """Implements grpc_driver.Server."""
+    """A `grpc_driver.DriverServer` that consists of a single in-process node."""
 
     def __init__(self) -> None:
         parent = MEMORY if MEMORY.is_dir() else None
@@ -62,7 +63,7 @@ class OneNode:
         return self._client
 
     def driver(self, kind: type[GrpcDriver] = GrpcDriver) -> GrpcDriver:
-        """A new one, with accounts of its own, at the latest time that any had."""
+        """Return a new driver with its own accounts, starting at the latest time used so far."""
         self._node.clock_ms = self._latest_ms
         return kind(self)
 
@@ -80,7 +81,7 @@ class OneNode:
         return self.wait(self._work())
 
     def audit(self) -> None:
-        """Of all accounts that ever were on this node."""
+        """Audit all accounts that have ever existed on this node."""
         store = self._node._store
         view = store.view(SHARD)
         found = set()
@@ -93,13 +94,13 @@ class OneNode:
         audit(view, found)
 
     def close(self) -> None:
-        """Stop it and remove its folder."""
+        """Stop the node and remove its data directory."""
         self.wait(self._stop())
         self._loop.close()
         self._folder.cleanup()
 
     async def _start(self) -> tuple[AsyncClient, _Node]:
-        # The port is known once it listens, and the map tells it then.
+        # The port is known only once the node listens, so the map is updated afterwards.
         only = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
         found = mapfile.make([only], 1)
         node = _Node(
@@ -120,7 +121,7 @@ class OneNode:
         await self._node.stop(0.1)
 
     async def turn(self) -> None:
-        """One look of the housekeeper's."""
+        """Run one maintenance pass over the node's replicas."""
         node = self._node
         keeper = Housekeeper(
             node.replicas, now_s=node.now_s, stamp_ms=node.wall_ms, settle=node.settle
@@ -134,4 +135,4 @@ class OneNode:
             views = [replica.view for replica in node.replicas()]
             if not any(chores.due_commands(view, node.wall_ms(), 1) for view in views):
                 return turns
-        raise AssertionError("work that is due never ends")
+        raise AssertionError("the scheduled maintenance tasks never finish")

@@ -1,7 +1,7 @@
-"""A cluster as somebody sees it who has only the generated stubs: no client of ours in between.
+"""Access a cluster through the generated gRPC stubs only, without mailraft's client.
 
-A door is one process of the cluster. Which node leads a shard may change at any time, so a call
-that must go to a leader is a function of the door, and is asked again at the next one.
+Shard leadership can change at any time. A call that must reach the leader is therefore given as a
+function of one process's stubs, so that it can be retried on another node.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from mailraft.wire.credentials import open_channel
 Via = Literal["router", "leader"]
 CALL_DEADLINE_S = 20.0
 STATUS_KEY = "grpc-status-details-bin"
-# How often a call that must go to a leader is asked again, and after how long.
+# The number of attempts for a call that must reach the leader, and the pause between them.
 TRIES_MAX = 40
 TRY_PAUSE_S = 0.25
 _ELSEWHERE = ("NOT_LEADER", "NO_LEADER")
@@ -40,7 +40,7 @@ Detail = TypeVar("Detail", bound=Message)
 
 
 class Door:
-    """The services of one process."""
+    """The gRPC service stubs for one process of the cluster."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.channel = channel
@@ -53,28 +53,28 @@ class Door:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """How a call was refused."""
+    """The decoded error status of a rejected call."""
 
-    code: str  # of gRPC: NOT_FOUND
-    domain: str  # of the ErrorInfo; this and the reason are empty if there was none
+    code: str  # the gRPC status code name, such as NOT_FOUND
+    domain: str  # from ErrorInfo; empty, like `reason`, if the status has none
     reason: str
     message: str
     details: Sequence[any_pb2.Any]
 
     def detail(self, kind: type[Detail]) -> Detail:
-        """The one detail of this type."""
+        """Return the only error detail of the given type."""
         (found,) = [each for each in self.details if each.TypeName() == kind.DESCRIPTOR.full_name]
         return kind.FromString(found.value)
 
     @property
     def fields(self) -> list[str]:
-        """Of a BAD_FIELD: the paths that are wrong."""
+        """The paths of the invalid fields of a BAD_FIELD error."""
         bad = self.detail(error_details_pb2.BadRequest)
         return [violation.field for violation in bad.field_violations]
 
 
 def refusal_of_status(status: status_pb2.Status) -> Refusal:
-    """What a google.rpc.Status tells."""
+    """Decode a google.rpc.Status."""
     code = next(each for each in grpc.StatusCode if each.value[0] == status.code)
     infos = [
         error_details_pb2.ErrorInfo.FromString(each.value)
@@ -87,8 +87,8 @@ def refusal_of_status(status: status_pb2.Status) -> Refusal:
 
 
 def refusal_of(error: grpc.aio.AioRpcError) -> Refusal:
-    """What a failed call tells. Its code and the Status that travels with it are the same."""
-    untyped: Any = error  # its stubs do not know that metadata can be iterated
+    """Decode a failed call, checking that its code matches the attached google.rpc.Status."""
+    untyped: Any = error  # the type stubs do not declare metadata as iterable
     told = [value for key, value in untyped.trailing_metadata() or () if key == STATUS_KEY]
     if not told:
         return Refusal(error.code().name, "", "", error.details() or "", ())
@@ -99,7 +99,7 @@ def refusal_of(error: grpc.aio.AioRpcError) -> Refusal:
 
 
 class Doors:
-    """Channels to every process of a cluster: `async with Doors(cluster) as doors`."""
+    """An async context manager that holds stubs for the router and every node of a cluster."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
@@ -122,7 +122,10 @@ class Doors:
         await asyncio.gather(*(door.channel.close(None) for door in doors))
 
     async def ask(self, via: Via, shard: int, call: Callable[[Door], Awaitable[Reply]]) -> Reply:
-        """The reply: of the router, or of the node that leads the shard. Raises AioRpcError."""
+        """Send a call to the router or to the shard's leader, and return the response.
+
+        Raise AioRpcError if the call fails.
+        """
         if via == "router":
             return await call(self.router)
         for _ in range(TRIES_MAX):
@@ -134,14 +137,14 @@ class Doors:
                     if refusal_of(error).reason not in _ELSEWHERE:
                         raise
             await asyncio.sleep(TRY_PAUSE_S)
-        raise AssertionError(f"nobody led shard {shard} for {TRIES_MAX * TRY_PAUSE_S:.0f} s")
+        raise AssertionError(f"shard {shard} had no leader for {TRIES_MAX * TRY_PAUSE_S:.0f} s")
 
     async def refused(
         self, via: Via, shard: int, call: Callable[[Door], Awaitable[object]]
     ) -> Refusal:
-        """How a call is refused that has to be."""
+        """Send a call that must be rejected, and return its decoded error."""
         try:
             reply = await self.ask(via, shard, call)
         except grpc.aio.AioRpcError as error:
             return refusal_of(error)
-        raise AssertionError(f"it was not refused but answered: {reply}")
+        raise AssertionError(f"the call succeeded but should have been rejected: {reply}")

@@ -1,4 +1,4 @@
-"""Accounts that are used one step after the other, and what each had to show after every step."""
+"""A random sequential workload on an account that records the expected contents per step."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from mailraft.client.options import Consistency
 
 INBOX = "INBOX"
 WORDS = ("$seen", "$flagged", "mine", "todo")
-# (mailbox, sha256, keywords) of every message; mailboxes alone have ("name", "", ()).
+# A multiset with (mailbox, sha256, keywords) per message and (name, "", ()) per mailbox.
 Shown = Counter[tuple[str, str, tuple[str, ...]]]
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Asked for behind began_ms, answered at acked_ms; `shown` is what there is since."""
+    """One operation: when it was sent and acknowledged, and the account's contents afterwards."""
 
     began_ms: int
     acked_ms: int
@@ -36,25 +36,25 @@ class _Mail:
 
 @dataclass(slots=True)
 class Recorded:
-    """One account. Nobody else may change it."""
+    """An account with a recorded history of operations. Nothing else may modify the account."""
 
     client: AsyncClient
     account: str
     chance: random.Random
     steps: list[Step] = field(default_factory=list)
     _mails: dict[str, _Mail] = field(default_factory=dict)
-    _boxes: dict[str, str] = field(default_factory=dict)  # ids by name
+    _boxes: dict[str, str] = field(default_factory=dict)  # mailbox IDs by name
     _count: int = 0
 
     async def create(self) -> None:
-        """The account, with its INBOX."""
+        """Create the account and record its INBOX."""
         began_ms = now_ms()
         await self.client.create_account(self.account)
         self._boxes[INBOX] = (await self.client.get_mailbox(self.account, INBOX)).id
         self._done(began_ms)
 
     async def run(self, pause_s: float) -> None:
-        """One random step after the other, until it is cancelled."""
+        """Perform random operations one after another until cancelled."""
         while True:
             began_ms = now_ms()
             await self._step()
@@ -62,13 +62,16 @@ class Recorded:
             await asyncio.sleep(self.chance.uniform(0, 2 * pause_s))
 
     def at(self, time_ms: int) -> list[Shown]:
-        """What it may have shown then: the last that was answered, or what was on its way."""
+        """Return the contents that the account may have had at `time_ms`.
+
+        These are the results of the last acknowledged operation and of any operation in flight.
+        """
         known = [step for step in self.steps if step.acked_ms <= time_ms]
         under_way = [step for step in self.steps if step.began_ms <= time_ms < step.acked_ms]
         return [step.shown for step in (known[-1:] + under_way)]
 
     def since(self, time_ms: int) -> list[Shown]:
-        """As at(), and all that it showed later."""
+        """Return the account's contents at `time_ms` and after every later operation."""
         later = [step.shown for step in self.steps if step.acked_ms > time_ms]
         return [*self.at(time_ms)[:1], *later]
 
@@ -115,7 +118,7 @@ class Recorded:
 
 
 async def shown(client: AsyncClient, account: str) -> Shown:
-    """What an account shows now, bytes fetched."""
+    """Read an account's current contents, fetching and hashing every message body."""
     found: Shown = Counter()
     for box in await client.list_mailboxes(account, consistency=Consistency.LINEARIZABLE):
         found[box.name, "", ()] += 1
@@ -126,5 +129,5 @@ async def shown(client: AsyncClient, account: str) -> Shown:
 
 
 def now_ms() -> int:
-    """Of the wall clock, which stamps commands too."""
+    """Return the wall-clock time, which is also used to timestamp commands."""
     return time.time_ns() // 1_000_000

@@ -1,12 +1,13 @@
-"""Runs the commands of a runbook as they stand on its page, so that page and test cannot differ.
+"""Run the commands of a runbook exactly as written, so that page and test cannot diverge.
 
-    ```console rehearsed
+The commands come from code blocks marked `console rehearsed`:
+
     $ mailraft check health                   on the operator's machine
     n2# systemctl stop mailraft-node@2        as root on a node's host
-    > give up n2                              what is typed when the command before it asks
-    ```
+    > give up n2                              input for the prompt of the preceding command
 
-A page names hosts and folders as docs/operations.md does; a rehearsal says what stands for them.
+Runbooks use the host names and directories of docs/operations.md. Each rehearsal supplies local
+replacements for them.
 """
 
 from __future__ import annotations
@@ -29,17 +30,17 @@ UNTIL_S_MAX = 120.0
 _BLOCK = re.compile(r"^```console rehearsed\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _LINE = re.compile(r"(?P<host>[a-z0-9]*)[$#] (?P<command>.+)")
 _UNTIL = re.compile(r"until (?P<command>.+); do sleep (?P<pause>\d+); done")
-# What a page may tell to do without mailraft.
+# The programs other than mailraft and systemctl that a runbook may use.
 _TOOLS = frozenset({"cp", "df", "install", "mv", "rm", "scp"})
 _REMOTE = re.compile(r"(?<=\s)[a-z0-9]+:(?=/)")
 
-# systemctl: what to do, and with which unit.
+# The replacement for systemctl, called with the action and the unit name.
 Control = Callable[[str, str], Awaitable[None]]
 
 
 @dataclass(slots=True)
 class Step:
-    """One command, where it is typed, and what is typed when it asks. output: what it printed."""
+    """One runbook command with its host, its typed input, its output and its exit status."""
 
     host: str
     command: str
@@ -49,7 +50,7 @@ class Step:
 
 
 def steps(page: str) -> list[Step]:
-    """Every command of the blocks that are rehearsed, in order."""
+    """Return the commands of a runbook's rehearsed blocks, in order."""
     found: list[Step] = []
     for block in _BLOCK.findall((PAGES / f"{page}.md").read_text("utf-8")):
         for line in block.splitlines():
@@ -59,12 +60,16 @@ def steps(page: str) -> list[Step]:
             told = _LINE.fullmatch(line)
             assert told, f"{page}.md: not a command: {line!r}"
             found.append(Step(told["host"], told["command"]))
-    assert found, f"{page}.md rehearses nothing"
+    assert found, f"{page}.md has no rehearsed commands"
     return found
 
 
 class Rehearsal:
-    """desk: the operator's working folder. names: what a page says, to what it is here."""
+    """A runner for the commands of runbooks.
+
+    `desk` is the operator's working directory. `names` maps the hosts and paths used in a runbook
+    to their local replacements.
+    """
 
     def __init__(
         self,
@@ -79,15 +84,19 @@ class Rehearsal:
     async def run(
         self, page: str, *, expect: Mapping[str, int | None] | None = None
     ) -> AsyncIterator[Step]:
-        """Each step once it is done. expect: exit statuses other than 0, by command as written;
-        None: any.
+        """Run a runbook and yield each step after it has finished.
+
+        `expect` maps commands, as written, to their expected nonzero exit status. None accepts any
+        status.
         """
         for step in steps(page):
             print(f"\n{step.host}$ {step.command}", flush=True)
             await self._do(step)
             print(step.output, end="", flush=True)
             wanted = (expect or {}).get(step.command, 0)
-            assert wanted in (None, step.status), f"{step.command}: {step.status}, not {wanted}"
+            assert wanted in (None, step.status), (
+                f"{step.command}: exit status {step.status}, expected {wanted}"
+            )
             yield step
 
     async def _do(self, step: Step) -> None:
@@ -100,11 +109,13 @@ class Rehearsal:
             await self._once(step, until["command"])
             if step.status == 0:
                 return
-            assert time.monotonic() < until_s, f"not within {UNTIL_S_MAX:.0f} s: {step.output}"
+            assert time.monotonic() < until_s, (
+                f"no success within {UNTIL_S_MAX:.0f} s: {step.output}"
+            )
             await asyncio.sleep(min(float(until["pause"]), 1.0))
 
     async def _once(self, step: Step, command: str) -> None:
-        command = _REMOTE.sub("", command)  # all hosts are this one
+        command = _REMOTE.sub("", command)  # every host is the local machine
         for said in sorted(self._names, key=len, reverse=True):
             command = command.replace(said, self._names[said])
         program, *arguments = shlex.split(command)
@@ -115,7 +126,7 @@ class Rehearsal:
         if program == "mailraft":
             program, *arguments = (*commands.COMMAND, *arguments)
         else:
-            assert program in _TOOLS, f"a runbook has no {program}"
+            assert program in _TOOLS, f"runbooks may not use {program}"
             program = "cp" if program == "scp" else program
         done = await asyncio.to_thread(
             subprocess.run,

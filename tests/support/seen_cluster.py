@@ -1,4 +1,4 @@
-"""A cluster as its controller sees it, made up: three nodes that are well, or not."""
+"""Synthetic controller observations of a healthy or degraded cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SHARDS = 2
 
 
 def seen(nodes: int = 3) -> Observed:
-    """A cluster without anything wrong: n1 leads all, and everybody was heard just now."""
+    """Return an observation of a healthy cluster: n1 leads all groups and all reports are fresh."""
     made = mapfile.make(
         [
             cluster_pb2.Node(
@@ -67,5 +67,5 @@ def seen(nodes: int = 3) -> Observed:
 
 
 def silent(before: Observed, node: int) -> Observed:
-    """The same once a node was not heard for a while."""
+    """Return a copy of an observation in which `node` has not reported for 12 seconds."""
     return replace(before, silent_s={**before.silent_s, node: 12.0})

@@ -1,4 +1,4 @@
-"""A whole storage node in a thread of its own, for commands, which have a loop of their own."""
+"""A complete storage node in a separate thread, for CLI commands that run their own loop."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STOP_S = 30.0
 
 @contextmanager
 def served(folder: Path) -> Iterator[str]:
-    """Its address, in plain text on loopback."""
+    """Run a node without TLS on the loopback interface, and yield its address."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="node")
     thread.start()

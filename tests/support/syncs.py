@@ -1,6 +1,6 @@
-"""What reached the disk, and when: fsync and fdatasync of running processes, as strace sees them.
+"""Trace the fsync and fdatasync calls of running processes with strace.
 
-strace -f -y -ttt -T prints, one system call a line, or two where threads cross:
+`strace -f -y -ttt -T` prints one line per system call, or two if threads interleave:
 
     4711 1750000000.100000 fdatasync(9</n1/data/db/000004.log>) = 0 <0.000500>
     4711 1750000000.200000 fdatasync(9</n1/data/db/000004.log> <unfinished ...>
@@ -22,7 +22,7 @@ from typing import Self
 
 ATTACH_DEADLINE_S = 30.0
 POLL_S = 0.02
-_LOG_SUFFIX = ".log"  # of RocksDB's write-ahead log; its own text log is called LOG
+_LOG_SUFFIX = ".log"  # RocksDB's write-ahead log; its text log is named LOG
 
 _LINE = re.compile(r"(?:\[pid +)?(?P<thread>\d+)\]? +(?P<time>\d+\.\d+) (?P<call>.*)")
 _CALL = re.compile(r"f(?:data)?sync\(\d+<(?P<path>.*?)>(?P<rest>\).*| <unfinished \.\.\.>)")
@@ -32,7 +32,7 @@ _SUCCEEDED = re.compile(r"\) += 0(?: \(DELAYED\))? <(?P<took>\d+\.\d+)>")
 
 @dataclass(frozen=True, slots=True)
 class Sync:
-    """One sync of a file that succeeded; times as time.time() tells them."""
+    """One successful sync of a file, with start and end times on the scale of time.time()."""
 
     path: Path
     began_s: float
@@ -40,9 +40,9 @@ class Sync:
 
 
 def parse(transcript: str) -> list[Sync]:
-    """Every sync that succeeded, in the order of their ends. Not what was seen in part only."""
+    """Return the successful syncs in order of completion, omitting partly traced calls."""
     found: list[Sync] = []
-    begun: dict[str, tuple[Path, float]] = {}  # by thread: what it waits for
+    begun: dict[str, tuple[Path, float]] = {}  # the unfinished call of each thread
     for line in transcript.splitlines():
         seen = _LINE.fullmatch(line)
         if seen is None:
@@ -56,7 +56,7 @@ def parse(transcript: str) -> list[Sync]:
             path, began_s = begun.pop(thread)
             succeeded = _SUCCEEDED.fullmatch(rest)
             if succeeded is not None:
-                # The later of both: a line may be stamped when strace gets to it.
+                # Use the later time, because strace may timestamp a line only when it processes it.
                 found.append(Sync(path, began_s, max(now_s, began_s + float(succeeded["took"]))))
     return found
 
@@ -64,8 +64,10 @@ def parse(transcript: str) -> list[Sync]:
 def synced_logs(
     syncs: Iterable[Sync], folders: Mapping[int, Path], sent_s: float, replied_s: float
 ) -> set[int]:
-    """The nodes whose write-ahead log (in these folders) was synced after a request was sent, from
-    the sync's beginning, and before its reply came, to the sync's end.
+    """Return the nodes that synced their write-ahead log while a request was in progress.
+
+    A sync counts if it started after the request was sent and ended before the reply arrived. The
+    log of each node is looked for in that node's directory.
     """
     nodes = {folder: node for node, folder in folders.items()}
     return {
@@ -79,14 +81,14 @@ def synced_logs(
 
 
 class CannotTraceError(Exception):
-    """Says why."""
+    """Raised when strace is unavailable or cannot attach. The message gives the reason."""
 
 
 class Trace:
-    """strace of running processes: `with Trace(pids, file) as trace`. They run on afterwards.
+    """A context manager that attaches strace to running processes and detaches on exit.
 
-    delay_ms: every sync takes so much longer, so that who does not wait for it is seen not to.
-    Raises CannotTraceError where strace is missing or must not look at other processes.
+    `delay_ms` slows down every sync, which exposes code that replies without waiting for it.
+    Entering raises CannotTraceError if strace is missing or may not trace other processes.
     """
 
     def __init__(self, pids: Iterable[int], transcript: Path, *, delay_ms: int = 0) -> None:
@@ -123,11 +125,11 @@ class Trace:
 
     @property
     def size_bytes(self) -> int:
-        """Of what was seen until now."""
+        """The size of the strace output so far."""
         return self._transcript.stat().st_size
 
     def syncs(self) -> list[Sync]:
-        """What was seen until now. Calls that end at this very moment may be missing."""
+        """Return the syncs traced so far. Calls that are just completing may be missing."""
         return parse(self._transcript.read_text("utf-8", "backslashreplace"))
 
     def _wait_attached(self) -> None:
@@ -143,5 +145,5 @@ class Trace:
 
     def _stop(self) -> None:
         assert self._strace is not None
-        self._strace.terminate()  # it lets go of the processes first
+        self._strace.terminate()  # strace detaches from the processes before it exits
         self._strace.wait()

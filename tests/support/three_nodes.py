@@ -1,4 +1,4 @@
-"""Three real nodes in this process, on the test's loop: gRPC, RocksDB, consensus."""
+"""Three real nodes, with gRPC, RocksDB and Raft, that run on the test's event loop."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CAUGHT_UP_S = 20.0
 
 
 class Nodes:
-    """Three nodes with one shard, on this loop."""
+    """A cluster of three in-process nodes with one shard."""
 
     def __init__(
         self, folder: Path, settings: Settings | None = None, *, slow_call_ms: int = 0
@@ -40,16 +40,16 @@ class Nodes:
             for number, port in enumerate(ports.choose(3), 1)
         ]
         self.map = mapfile.make(nodes, 1)
-        self.map.ClearField("meta")  # a file that does not change
+        self.map.ClearField("meta")  # a static map, without a meta group
         self.running: dict[int, NodeServer] = {}
         self.registries: dict[int, CollectorRegistry] = {}
 
     def folder(self, number: int) -> Path:
-        """Where a node keeps everything."""
+        """Return a node's data directory."""
         return self._folder / f"n{number}"
 
     async def start(self, number: int) -> None:
-        """Start one, or start it again."""
+        """Start or restart a node."""
         self.registries[number] = CollectorRegistry()
         node = NodeServer(
             options=NodeOptions(
@@ -66,58 +66,58 @@ class Nodes:
         self.running[number] = node
 
     async def stop(self, number: int) -> None:
-        """Stop one in good order."""
+        """Stop a node gracefully."""
         await self.running.pop(number).stop(0.1)
 
     @property
     def leader(self) -> int:
-        """The node that leads; 0: none."""
+        """The number of the node that leads the shard, or 0 if there is no leader."""
         for number, node in self.running.items():
             if next(iter(node.replicas())).leadership.leading:
                 return number
         return 0
 
     def applied(self, number: int) -> tuple[int, int, bytes]:
-        """Index, term and digest of what a node has applied."""
+        """Return the index, term and digest of a node's last applied entry."""
         return self.store(number).applied(SHARD)
 
     def store(self, number: int) -> Store:
-        """Of a running node."""
+        """Return the store of a running node."""
         return self.running[number]._store
 
     def base_index(self, number: int) -> int:
-        """Where a node's log begins."""
+        """Return the base index of a node's log."""
         return self.store(number).load(SHARD).base.index
 
     def metrics(self) -> list[SnapshotMetrics]:
-        """Of the senders of all running nodes."""
+        """Return the snapshot sender metrics of all running nodes."""
         return [node._snapshots.metrics for node in self.running.values()]
 
     def alike(self) -> bool:
-        """Every running node has applied the same, to the last byte."""
+        """Return whether all running nodes have the same applied index, term and digest."""
         return len({self.applied(number) for number in self.running}) == 1
 
     def client(self) -> AsyncClient:
-        """Of the running nodes."""
+        """Return a client that connects to one of the running nodes."""
         return AsyncClient(self.map.nodes[next(iter(self.running)) - 1].address, insecure=True)
 
 
 async def until(condition: Callable[[], bool], within_s: float = CAUGHT_UP_S) -> None:
-    """Wait for it."""
+    """Poll until `condition` is true, for at most `within_s` seconds."""
     async with asyncio.timeout(within_s):
         while not condition():  # noqa: ASYNC110  # nothing tells a test of it
             await asyncio.sleep(0.02)
 
 
 async def deliver(mail: AsyncClient, count: int) -> None:
-    """One after the other."""
+    """Deliver `count` messages to alice, one after another."""
     for number in range(count):
         await mail.deliver(b"Subject: %d\r\n\r\n" % number, to=["alice"])
 
 
 @asynccontextmanager
 async def all_up(folder: Path, messages: int = 0) -> AsyncIterator[Nodes]:
-    """Three nodes of which one leads; alice has so many messages on each, if any."""
+    """Run three nodes with a leader, optionally with `messages` replicated messages for alice."""
     found = Nodes(folder)
     try:
         for number in (1, 2, 3):
@@ -135,7 +135,7 @@ async def all_up(folder: Path, messages: int = 0) -> AsyncIterator[Nodes]:
 
 
 def break_apply(nodes: Nodes, number: int) -> None:
-    """From now on this node's state machine writes one byte wrong in each entry that writes."""
+    """Make a node's state machine corrupt one byte in every later entry that writes a value."""
     replica = next(iter(nodes.running[number].replicas()))
     machine = replica.machine
 

@@ -1,6 +1,7 @@
-"""Rules that neither ruff nor import-linter knows: what each forbids, and what to do instead.
+"""Repository rules that ruff and import-linter cannot check.
 
-A check takes parsed modules and returns complaints, so that it can be fed bad snippets too.
+Each check takes parsed modules or file texts and yields violations with a remedy, so that it can
+also be tested on bad snippets.
 """
 
 import ast
@@ -12,7 +13,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 
-# Where each room is, by import name. The rest (tests, bench, tools) is no part of the package.
+# The directory of each top-level package. tests, bench and tools are not part of the distribution.
 ROOMS = {
     "mailraft.v1": "proto/mailraft/v1",
     "mailraft.internal": "proto/mailraft/internal",
@@ -28,21 +29,21 @@ OUTSIDE = ("tests", "bench", "tools", "examples")
 
 PURE = ("mailraft.node.consensus", "mailraft.node.mailstore")
 
-# Modules that run by themselves, or that only users import: nobody here has to.
+# Modules that are run directly or imported only by users, and so need no importer in this tree.
 ENTRY_POINTS = {
     "mailraft.cluster.cli": "the console script of pyproject.toml",
     "mailraft.cluster.cli.__main__": "how a local cluster starts its processes",
-    "mailraft.client.metrics": "a client's own figures, for whoever wants them",
+    "mailraft.client.metrics": "optional client metrics for applications",
 }
 
-_CHANCE = "take ids and chance from the command, or a seeded Random by constructor"
+_CHANCE = "take IDs and randomness from the command, or inject a seeded Random"
 
-# rocksdict ends these silently on corruption. A dict's are fine: mark the line.
+# In rocksdict, these iterators end silently on corruption. Mark the line if the object is a dict.
 BANNED_METHODS = ("items", "keys", "values")
 PLAIN_DICT = "# tidy: a plain dict"
 ENGINE = ("mailraft.node.engine",)
 
-# In pieces, so that this file passes its own checks.
+# The patterns are split so that this file passes its own checks.
 _UNFINISHED = re.compile(r"\b(?:" + "|".join(("FIX" + "ME", "TO" + "DO", "XX" + "X")) + r")\b")
 _PACKAGE_HOSTS = ("py" + "pi.org", "python" + "hosted.org", "arti" + "factory", "dev" + "pi")
 _OWN_MACHINE = re.compile(
@@ -58,7 +59,7 @@ TEXT_SUFFIXES = frozenset(
 
 @dataclass(frozen=True)
 class Module:
-    """A handwritten Python file: its path below the root, its import name and its text."""
+    """A handwritten Python file: its path relative to the root, its import name and its text."""
 
     path: str
     name: str
@@ -66,17 +67,17 @@ class Module:
 
     @cached_property
     def tree(self) -> ast.Module:
-        """The parsed text."""
+        """The module's abstract syntax tree."""
         return ast.parse(self.text, self.path)
 
     @property
     def is_package(self) -> bool:
-        """True for an __init__.py."""
+        """Whether the module is a package's __init__.py."""
         return self.path.endswith("__init__.py")
 
     @cached_property
     def imports(self) -> list[tuple[int, str]]:
-        """(line, full name) of everything imported, `from a import b` as a.b."""
+        """The line number and full name of each import; `from a import b` is listed as a.b."""
         found = []
         for node in ast.walk(self.tree):
             if isinstance(node, ast.Import):
@@ -95,7 +96,7 @@ class Module:
 
 
 def modules() -> list[Module]:
-    """Every handwritten module of the tree."""
+    """Return every handwritten Python module in the repository."""
     found = []
     places = [*ROOMS.items(), *((folder, folder) for folder in OUTSIDE)]
     for name, folder in places:
@@ -112,7 +113,7 @@ def modules() -> list[Module]:
 
 
 def text_files() -> dict[str, str]:
-    """Path to text of everything that is tracked or would be, generated stubs left out."""
+    """Map the path of every text file to its content, except for generated files."""
     made = {".git", ".venv", "build", "dist", ".mailraft", ".hypothesis", "__pycache__"}
     found = {}
     for path in sorted(ROOT.rglob("*")):
@@ -125,7 +126,7 @@ def text_files() -> dict[str, str]:
 
 
 def unseeded_chance(all_modules: Iterable[Module]) -> Iterator[str]:
-    """In the pure rooms chance comes from a random.Random, which is made with a seed."""
+    """Report randomness in the deterministic packages that is not from a seeded random.Random."""
     for module in all_modules:
         if not _below(module.name, PURE):
             continue
@@ -140,7 +141,7 @@ def unseeded_chance(all_modules: Iterable[Module]) -> Iterator[str]:
 
 
 def banned_methods(all_modules: Iterable[Module]) -> Iterator[str]:
-    """In the engine nothing is read through items(), keys() or values() of RocksDB."""
+    """Report calls in the engine to RocksDB's items(), keys() and values()."""
     for module in all_modules:
         if not _below(module.name, ENGINE):
             continue
@@ -156,7 +157,7 @@ def banned_methods(all_modules: Iterable[Module]) -> Iterator[str]:
 
 
 def dead_modules(all_modules: Iterable[Module]) -> Iterator[str]:
-    """Every module is imported by another; a test alone does not keep it alive."""
+    """Report product modules that no other module imports. Imports from tests do not count."""
     all_modules = list(all_modules)
     imported = {
         name
@@ -167,7 +168,7 @@ def dead_modules(all_modules: Iterable[Module]) -> Iterator[str]:
         for name in (full, full.rpartition(".")[0])
         if name != module.name
     }
-    # The command names its modules, and imports them when they are called.
+    # The CLI lists its command modules as strings and imports them lazily.
     imported |= {
         node.value
         for module in all_modules
@@ -185,7 +186,7 @@ def dead_modules(all_modules: Iterable[Module]) -> Iterator[str]:
 
 
 def unlisted_packages(all_modules: Iterable[Module], listed: Iterable[str]) -> Iterator[str]:
-    """pyproject.toml lists each folder with modules, and no other."""
+    """Report differences between the package list in pyproject.toml and the source tree."""
     folders = {
         module.name if module.is_package else module.name.rpartition(".")[0]
         for module in all_modules
@@ -198,13 +199,13 @@ def unlisted_packages(all_modules: Iterable[Module], listed: Iterable[str]) -> I
 
 
 def unfinished(files: dict[str, str]) -> Iterator[str]:
-    """Nothing is left as a note to self."""
+    """Report markers of unfinished work."""
     for path, line, found in _search(files, _UNFINISHED):
         yield f"{path}:{line}: {found}: do it, or write down what is missing in docs/"
 
 
 def own_machine(files: dict[str, str]) -> Iterator[str]:
-    """No file knows on whose machine, or from which package host, it was made."""
+    """Report references to a developer's own machine or to a package index host."""
     for path, line, found in _search(files, _OWN_MACHINE):
         yield f"{path}:{line}: {found!r}: use a relative path, and name no package host"
 

@@ -1,4 +1,4 @@
-"""A node and a router in this process, with certificates: the ports that strangers come to."""
+"""An in-process node and router with TLS, for testing the ports that untrusted peers reach."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import CONNECTIONS_MAX, Credentials
 from mailraft.wire.server.callers import CallerLimits
 
-ANSWER_S = 1.5  # a stream may stay open
+ANSWER_S = 1.5  # a streaming call may stay open indefinitely
 
 
 @dataclass(frozen=True, slots=True)
 class Ports:
-    """Addresses by `node` and `router`."""
+    """The working directory and the listen addresses, keyed by `node` and `router`."""
 
     folder: Path
     addresses: dict[str, str]
@@ -54,7 +54,7 @@ async def serving(
     limits: CallerLimits = CallerLimits(),  # noqa: B008  # immutable
     connections_max: int = CONNECTIONS_MAX,
 ) -> AsyncIterator[Ports]:
-    """Both serve, each with an audit log of its own."""
+    """Run a node and a router, each with its own audit log."""
     authority.ensure(folder / "certs", authority.names_of([1]))
     only = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
     found = mapfile.make([only], 1)
@@ -86,7 +86,7 @@ async def serving(
 
 
 def methods() -> Iterator[tuple[str, MethodDescriptor]]:
-    """Every RPC of every service that there is a descriptor of, by its path."""
+    """Yield the path and descriptor of every RPC, including health and reflection."""
     files = [health_pb2, reflection_pb2]
     for package in (mailraft.v1, mailraft.internal.v1):
         names = [each.name for each in pkgutil.iter_modules(package.__path__)]
@@ -108,9 +108,9 @@ async def answer(
     within_s: float = ANSWER_S,
     request: bytes = b"",
 ) -> str:
-    """How a request is answered: CODE details; of a stream that goes on: OK."""
+    """Send a request; return "OK" if a response arrives, otherwise the status code and details."""
     untyped: Any = channel
-    aio: Any = grpc.aio  # its stubs do not know EOF
+    aio: Any = grpc.aio  # the type stubs do not declare EOF
     call = untyped.stream_stream(path)(iter([request]), timeout=within_s, metadata=metadata)
     try:
         if await call.read() is not aio.EOF:

@@ -1,17 +1,18 @@
-"""Runs a module of mailraft so that nothing is unpickled in its process without a trace.
+"""Run a mailraft module in a process in which any unpickling is recorded and fatal.
 
     python -P unpickling_guard.py RECORDS MODULE [ARGUMENT ...]
     python -P unpickling_guard.py RECORDS MODULE --serve
 
-The second way saves the imports of many starts. It reads orders, a line each: JSON of the arguments
-and of the file that gets the output. For each it forks a process, prints its number, and when it
-has ended its status; only then the next order may come. The process inherits the standard input.
+The second form is a fork server that avoids repeating the imports for each start. It reads one JSON
+request per line, with the arguments and the output file. For each request it forks a process,
+prints its PID and later prints its exit status; only then may the next request be sent. The process
+inherits standard input.
 
-The folder RECORDS gets a file armed-PID when the guard stands. At the first unpickling it gets
-unpickled-PID with the stack, and the process ends at once with UNPICKLED_STATUS.
+Once the guard is installed, it creates the file armed-PID in the directory RECORDS. On the first
+unpickling it writes the stack to unpickled-PID and exits immediately with UNPICKLED_STATUS.
 
-Guarded: the functions and classes of pickle and _pickle, for whoever looks them up from now on, and
-every lookup of a global, by whatever unpickler (PEP 578). Imports nothing of ours.
+The guard covers all later lookups of the functions and classes of pickle and _pickle, and every
+lookup of a global by any unpickler (PEP 578). Installing it imports no mailraft code.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from typing import Any, NoReturn
 
 UNPICKLED_STATUS = 86
 ARMED, UNPICKLED = "armed-", "unpickled-"
-# What takes long to import; none of it starts threads, which would not survive a fork.
+# Slow imports to load in advance. None of them starts threads, which would not survive a fork.
 WARM = (
     "mailraft.cluster.process.compose",
     "mailraft.node.server",
@@ -37,8 +38,8 @@ WARM = (
 
 
 def arm(records: Path) -> None:
-    """Set the guard up in this process. There is no way back."""
-    # By name: what the tidy test forbids is to use it.
+    """Install the guard in this process. It cannot be removed."""
+    # The modules are imported by name because the repository's checks forbid importing pickle.
     slow: Any = importlib.import_module("pickle")
     fast: Any = importlib.import_module("_pickle")
     events = ("pickle.find_class",)
@@ -60,7 +61,7 @@ def arm(records: Path) -> None:
 
 
 def serve(records: Path, module: str) -> None:
-    """Carry out orders until the standard input ends."""
+    """Run the fork server until standard input is closed."""
     for name in WARM:
         importlib.import_module(name)
     for order in iter(sys.stdin.readline, ""):
@@ -73,7 +74,7 @@ def serve(records: Path, module: str) -> None:
 
 
 def _become(records: Path, module: str, arguments: list[str], output: str) -> NoReturn:
-    """Be the process that was ordered."""
+    """Run the requested module in the forked child, and exit with its status."""
     log = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     os.dup2(log, 1)
     os.dup2(log, 2)
@@ -98,7 +99,7 @@ def _run(module: str, arguments: list[str]) -> None:
 
 
 def main() -> None:
-    """What a test starts instead of `python -m MODULE`."""
+    """Run the module under the guard, as a replacement for `python -m MODULE`."""
     records, module, *arguments = sys.argv[1:]
     arm(Path(records))
     if arguments == ["--serve"]:

@@ -1,4 +1,4 @@
-"""Uploads of one account, as mail_model.py has them: until a message refers to what they became."""
+"""The reference model of an account's uploads, until a message refers to the blob."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Call = d.BeginUpload | d.UploadPart | d.DropUpload | d.Upload
 
 
 class RefusedError(Exception):
-    """The reason is the first argument."""
+    """Raised when the model rejects a call. The first argument is the error reason."""
 
 
 @dataclass
@@ -35,10 +35,14 @@ class Upload:
 @dataclass
 class Uploads:
     by_request: dict[bytes, Upload] = field(default_factory=dict)
-    by_blob: dict[str, bytes] = field(default_factory=dict)  # of what is complete: its request
+    # The request ID of each completed upload, by blob.
+    by_blob: dict[str, bytes] = field(default_factory=dict)
 
     def run(self, call: Call, free_bytes: int, now_ms: int) -> dict[str, object]:
-        """What a call answers. free_bytes: what the quota leaves."""
+        """Run an upload call and return the expected fields.
+
+        `free_bytes` is the remaining quota.
+        """
         upload = self.by_request.get(call.request)
         match call:
             case d.DropUpload():
@@ -64,17 +68,17 @@ class Uploads:
         return {"offset": upload.received}
 
     def composed(self, request: bytes, blob: str) -> None:
-        """The store named a blob: of what is complete, and each time the same."""
+        """Record the blob that the store returned; the upload must be complete and own the blob."""
         assert self.by_request[request].is_complete()
         assert self.by_blob.setdefault(blob, request) == request
 
     def raw_of(self, blob: str) -> bytes | None:
-        """None unless it waits for a message."""
+        """Return the content of an uploaded blob that no message uses yet, otherwise None."""
         request = self.by_blob.get(blob)
         return None if request is None else self.by_request[request].raw
 
     def taken(self, blob: str) -> None:
-        """A message refers to it: what it was kept for has come."""
+        """Forget the upload of a blob, because a message now refers to it."""
         request = self.by_blob.pop(blob, None)
         if request is not None:
             del self.by_request[request]

@@ -1,4 +1,4 @@
-"""The real client and the real backup code, whose calls reach the services without a network."""
+"""Adapters that connect the real client and backup code to the services without a network."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from mailraft.wire import bodies
 from mailraft.wire.credentials import Insecure
 
 _END: Any = object()
-Before = Callable[[], Awaitable[None]]  # awaited before each call; may raise
+Before = Callable[[], Awaitable[None]]  # a hook that is awaited before each call and may raise
 
 
 async def nothing() -> None:
-    """Comes before most calls."""
+    """Do nothing. This is the default hook before each call."""
 
 
 class Client(AsyncClient):
-    """Of a cluster in this process. Left out: routing, retries, and calls that travel together."""
+    """A client of the simulated cluster, without routing, retries or batching."""
 
     def __init__(self, cluster: Cluster, before: Before = nothing) -> None:
         super().__init__("127.0.0.1:1", insecure=True)
@@ -57,7 +57,7 @@ class _Transport:
     async def unary(self, _method: object, request: Any, _deadline_s: float) -> Any:
         await self._before()
         method, handle = self._methods[request.DESCRIPTOR.full_name]
-        # All is done at once here: what is not done by now will not be in time.
+        # The simulation completes all work immediately, so anything still pending has timed out.
         call = Call(cast("Any", self._shards), self._shards.now_s())
         try:
             reply = await handle(request, call)
@@ -80,7 +80,7 @@ class _Transport:
 
 
 class BackupNodes(Nodes):
-    """As a backup sees a cluster: BackupService of each node that is up."""
+    """The backup code's access to a simulated cluster: the BackupService of each running node."""
 
     def __init__(self, cluster: Cluster) -> None:
         async def look() -> cluster_pb2.ClusterMap:
@@ -94,7 +94,7 @@ class BackupNodes(Nodes):
 
 
 class _Stub:
-    """Of BackupService."""
+    """A BackupService stub that calls a simulated node directly."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         self._cluster, self._number = cluster, number
@@ -121,7 +121,7 @@ class _Stub:
 
 
 class _Reading:
-    """A call whose answers are read one by one."""
+    """A fake server-streaming call whose responses are read one at a time."""
 
     def __init__(self, responses: AsyncGenerator[Any, None]) -> None:
         self._responses = responses
@@ -130,13 +130,13 @@ class _Reading:
         return await anext(self._responses, _END)
 
     async def code(self) -> grpc.StatusCode:
-        return grpc.StatusCode.OK  # else read() raises
+        return grpc.StatusCode.OK  # on failure, read() raises instead
 
     async def details(self) -> str:
-        return "it ended early"
+        return "the stream ended early"
 
     def cancel(self) -> None:
-        """Nobody wants the rest: who sends it hears so a moment later."""
+        """Cancel the call. The server side is closed asynchronously, as with gRPC."""
         self._ending = asyncio.ensure_future(self._responses.aclose())
 
 
@@ -146,7 +146,7 @@ class _Context:
 
 
 def context() -> Any:
-    """Of a call to a service."""
+    """Return a fake gRPC servicer context."""
     return _Context()
 
 

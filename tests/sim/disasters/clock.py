@@ -1,4 +1,4 @@
-"""The wall clock of a history, for all that reads one."""
+"""The simulated wall clock of a disaster history."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ START_MS = 1_800_000_000_000
 
 
 class Clock:
-    """Stands still but for `pass_ms` and `set`."""
+    """A wall clock that advances only when the simulation changes it."""
 
     def __init__(self) -> None:
         self.now_ms = START_MS
@@ -29,11 +29,12 @@ class Clock:
 
     @contextmanager
     def everywhere(self) -> Iterator[None]:
-        """What asks the system for the time is told this one; monotonic clocks go on."""
+        """Patch the system's wall clock to return this time. Monotonic clocks keep running."""
         with (
             mock.patch.object(time, "time_ns", self._time_ns),
             mock.patch.object(time, "time", self._time),
-            # They never go back within a process, and another history may have been here before.
+            # Request ID timestamps never decrease within a process, and another history may have
+            # advanced them.
             mock.patch.object(request_ids, "_time_ms", 0),
         ):
             yield
