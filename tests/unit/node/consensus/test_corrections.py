@@ -183,7 +183,7 @@ def test_a_leader_alone_leads_for_half_a_minute() -> None:
 
 
 def test_a_transfer_needs_an_idle_moment() -> None:
-    """pysyncobj rejects a leadership transfer while any entry is in flight."""
+    """In pysyncobj, a leadership transfer is rejected while any entry is in flight."""
     bare = Bare(3)
     bare.become_leader()
     refused: list[object] = []
@@ -193,6 +193,6 @@ def test_a_transfer_needs_an_idle_moment() -> None:
 
 @pytest.mark.parametrize("name", ["addNodeToCluster", "removeNodeFromCluster"])
 def test_membership_is_out_of_reach(name: str) -> None:
-    """pysyncobj's membership commands are pickles, so they cannot be created in mailraft."""
+    """The membership commands of pysyncobj are pickles, so mailraft cannot create them."""
     with pytest.raises(Exception, match=r"disabled|which mailraft disables"):
         getattr(Bare(3), name)(Node(4))
