@@ -203,7 +203,7 @@ class Admin:
         """Propose a command to the meta group, or only preview its result if `validate_only` is
         set.
         """
-        command.request_id = request.request_id  # type: ignore[attr-defined]  # each has it
+        command.request_id = request.request_id  # type: ignore[attr-defined]  # in every request
         command.fingerprint = fingerprint(request)
         command.if_epoch = command.if_epoch or getattr(request, "if_epoch", 0)
         if request.validate_only:  # type: ignore[attr-defined]

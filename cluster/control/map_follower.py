@@ -144,4 +144,4 @@ class MapFollower:
         except TooOldError as error:
             self._ended(error)
         except MapFileError as error:
-            log.error("rejected a cluster map from another node: %s", error)  # noqa: TRY400 - no bug of ours
+            log.error("rejected a cluster map from another node: %s", error)  # noqa: TRY400 - not a bug

@@ -144,7 +144,7 @@ async def search(
     Example: mailraft mail search alice from bob since 2026-01-01 unseen
 
     Example: mailraft mail search alice mailbox Archive larger 5M
-    """  # noqa: D301  # that character keeps the lines below it as they are
+    """  # noqa: D301  # \b stops click from rewrapping the paragraph
     choice = await choose(it.client, account, parse(query))
     found: list[message_pb2.Message] = []
     async with aclosing(choice.messages(MessageView.ENVELOPE)) as messages:

@@ -74,7 +74,7 @@ class ClusterMaps:
         except MapFileError as error:
             # The newest map will come from the peers. Without the copy, every replica that is
             # created here is treated as one that may have existed before.
-            log.error("%s is damaged and is ignored (%s)", file, error)  # noqa: TRY400  # no bug
+            log.error("%s is damaged and is ignored (%s)", file, error)  # noqa: TRY400  # not a bug
             return cls(begun, node, file=file, reach=reach)
         if known.cluster_id != begun.cluster_id:
             raise MapFileError(

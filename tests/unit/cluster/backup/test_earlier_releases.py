@@ -98,7 +98,7 @@ async def test_archiving_resumes_in_an_old_store_with_a_full_backup(tmp_path: Pa
         return shard.backup(store, "b-4", backups(store, CLUSTER)[-1], began_ms=300)
 
     stream = Stream(
-        ShardNodes(shard, 300),  # type: ignore[arg-type]  # as much of it as a stream asks
+        ShardNodes(shard, 300),  # type: ignore[arg-type]  # a partial fake
         store,
         take,
         took=lambda _, why: taken.append(why),

@@ -51,7 +51,7 @@ class Lost:
         """Start a log archiver, which resumes if the store already has an archive."""
         told = self.taken
         stream = Stream(
-            self.nodes,  # type: ignore[arg-type]  # as much of it as a stream asks
+            self.nodes,  # type: ignore[arg-type]  # a partial fake
             self.store,
             self.take,
             took=lambda _, why: told.append(why),

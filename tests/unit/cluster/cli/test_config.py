@@ -50,7 +50,7 @@ NODE = {
 
 
 def _written(path: Path, **changes: str | int | bool) -> Path:
-    settings.dump(path, {**NODE, **changes})  # type: ignore[dict-item]  # wider than it is
+    settings.dump(path, {**NODE, **changes})  # type: ignore[dict-item]  # inferred as object
     return path
 
 

@@ -30,7 +30,7 @@ def _signer(folder: Path, name: str) -> x509.Certificate:
     for each in _trusted(folder):
         try:
             certificate.verify_directly_issued_by(each)
-        except Exception:  # noqa: BLE001, S112  # of another
+        except Exception:  # noqa: BLE001, S112  # another authority signed it
             continue
         return each
     pytest.fail(f"no trusted authority signed {name}")

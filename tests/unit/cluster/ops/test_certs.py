@@ -195,7 +195,7 @@ def test_a_flipped_bit_is_detected_before_use(tmp_path: Path, file: str) -> None
         try:
             authority.check(tmp_path, "node-1")
         except CertificateError as error:
-            assert str(tmp_path) in str(error)  # noqa: PT017  # not each of them raises
+            assert str(tmp_path) in str(error)  # noqa: PT017  # not every flip raises
         else:
             told = _authority if file == "ca.pem" else _meaning
             assert told(changed) == told(data), f"byte {byte}, bit {bit}"
