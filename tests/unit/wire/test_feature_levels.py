@@ -348,7 +348,7 @@ async def test_a_node_below_the_level_gets_no_stream(tmp_path: Path) -> None:
         with pytest.raises(grpc.aio.AioRpcError) as refused_with:
             await _exchange(address, hello)
         assert refused_with.value.code() == grpc.StatusCode.FAILED_PRECONDITION
-        assert "node 2 understands 1: it needs 0.5.0" in (refused_with.value.details() or "")
+        assert "node 2 supports only 1: it needs 0.5.0" in (refused_with.value.details() or "")
     finally:
         await nodes.stop(1)
 
