@@ -56,9 +56,7 @@ def test_attributes_are_set_by_the_constructor() -> None:
 
 @pytest.mark.parametrize("name", GLOBALS_REPLACED)
 def test_module_globals_are_replaced(name: str) -> None:
-    """pysyncobj uses mailraft's clock, randomness, journal and poller, and no real pickle
-    module.
-    """
+    """The clock, randomness, journal, poller and pickle module of pysyncobj are all replaced."""
     assert getattr(syncobj, name) in (
         raft.surroundings,
         raft.surroundings.monotonic,
