@@ -1,4 +1,4 @@
-"""Flips bits in the files of one node of a real cluster, and watches what becomes of them."""
+"""Helpers that flip bits in the files of one node and observe detection and repair."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PAUSE_S = 0.02
 
 
 class SmallMemoryChild(Child):
-    """As LocalCluster starts it; a node writes its tables out early."""
+    """A child process with small memtables, so that the node writes SST files early."""
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
         super().__init__(name, arguments, log_path)
@@ -38,7 +38,7 @@ class SmallMemoryChild(Child):
 
 
 def flip(path: Path, at: float = 0.5, bit: int = 3) -> None:
-    """One bit of a file, in place, at this part of it."""
+    """Flip one bit of a file in place. `at` is the position as a fraction of the file size."""
     with path.open("r+b") as file:
         byte = min(int(path.stat().st_size * at), path.stat().st_size - 1)
         file.seek(byte)
@@ -49,7 +49,7 @@ def flip(path: Path, at: float = 0.5, bit: int = 3) -> None:
 
 
 class Mail:
-    """Mail that is delivered and read all the time: what was acknowledged, and what was served."""
+    """A workload that delivers and reads messages continuously and records incorrect reads."""
 
     def __init__(self, cluster: LocalCluster, victim: int) -> None:
         self._cluster, self._victim = cluster, victim
@@ -60,7 +60,7 @@ class Mail:
 
     @asynccontextmanager
     async def going_on(self) -> AsyncIterator[None]:
-        """While the block runs."""
+        """Run a writer and a reader in the background for the duration of the block."""
         async with self._cluster.client(deadline_s=5.0) as client:
             tasks = [asyncio.create_task(work(client)) for work in (self._write, self._read)]
             try:
@@ -71,7 +71,7 @@ class Mail:
                 await asyncio.gather(*tasks, return_exceptions=True)
 
     async def deliver(self, client: AsyncClient, count: int) -> None:
-        """So many, each of its own bytes."""
+        """Deliver `count` messages with random bodies and record them."""
         for _ in range(count):
             self._number += 1
             account = ACCOUNTS[self._number % len(ACCOUNTS)]
@@ -86,7 +86,7 @@ class Mail:
             await asyncio.sleep(PAUSE_S)
 
     async def _read(self, client: AsyncClient) -> None:
-        """From the node in question, whatever it has; and from whoever leads."""
+        """Read random messages, alternating local reads at the victim with linearizable reads."""
         local = ReadArgs(
             consistency=Consistency.LOCAL, replica=replica_id(self._victim, 1), deadline_s=1.0
         )
@@ -98,24 +98,24 @@ class Mail:
                     body = await client.fetch_body(account, message_id, **where)
                 except errors.MessageNotFoundError:
                     if where is newest:
-                        self.wrong.append(f"{account} {message_id} is gone")
+                        self.wrong.append(f"{account} {message_id} is missing")
                 except MailraftError:
                     continue
                 else:
                     self.served_by_victim += where is local
                     if body != raw:
-                        self.wrong.append(f"{account} {message_id} is served with other bytes")
+                        self.wrong.append(f"{account} {message_id} was served with the wrong bytes")
             await asyncio.sleep(PAUSE_S)
 
     async def all_there(self, client: AsyncClient, node: int) -> None:
-        """All that was acknowledged, byte for byte, from this node's own replicas."""
+        """Assert that the node's own replicas serve every acknowledged message unchanged."""
         where = ReadArgs(consistency=Consistency.LINEARIZABLE, replica=replica_id(node, 1))
         for (account, message_id), raw in self.kept.items():
             assert await client.fetch_body(account, message_id, **where) == raw
 
 
 class Watched:
-    """The node in question, with a supervisor that starts it again, as systemd does."""
+    """The node under test, with a supervisor that restarts it after a failure as systemd does."""
 
     def __init__(self, cluster: LocalCluster, node: int) -> None:
         self.cluster, self.node = cluster, node
@@ -126,8 +126,9 @@ class Watched:
 
     @asynccontextmanager
     async def supervised(self) -> AsyncIterator[None]:
-        """While the block runs it is started again whenever it ends with an error, and nobody may
-        see it lead what it has not got back.
+        """Restart the node whenever it fails during the block.
+
+        Also record any shard that the node leads before it has recovered that shard's data.
         """
         tasks = [asyncio.create_task(work()) for work in (self._supervise, self._watch)]
         try:
@@ -160,23 +161,25 @@ class Watched:
         return set(told.scrub.fetching) if told.scrub is not None else set()
 
     def checks(self) -> Checks:
-        """To ask the nodes."""
+        """Return a client for running checks on the nodes."""
         return Checks(self.cluster.map, self.cluster.credentials())
 
     async def told(self, checks: Checks) -> NodeScrubbed:
-        """How this node stands."""
+        """Return the scrub status of this node."""
         return next(each for each in await checks.scrub_states() if each.node == f"n{self.node}")
 
     async def scrubbed(self) -> None:
-        """As `mailraft check repair`: all is read, and what was found is repaired."""
+        """Scrub all data and wait for any repair, as `mailraft check repair` does."""
         async with self.checks() as checks:
             found = await checks.scrub(timeout_s=REPAIRED_S)
         undone = [f"{each.node} {each.state}" for each in found if not each.done]
         assert not undone, undone
 
     async def settled(self, pattern: str) -> Path:
-        """The largest such file, once nothing was done to it for so long that it is remembered; of
-        a log or manifest, which are written all the time and prove themselves, one with records.
+        """Return the largest matching file once it is old enough for the scrubber to record it.
+
+        Logs and manifests change constantly and have their own checksums, so they only need to be
+        nonempty.
         """
         while True:
             found = [path for path in self.folder.glob(pattern) if path.stat().st_size]
@@ -192,16 +195,16 @@ class Watched:
             await asyncio.sleep(SETTLED_S + 0.6 - age_s)
 
     def largest(self, pattern: str) -> tuple[Path, int]:
-        """The largest such file, and its bytes."""
+        """Return the largest file that matches the pattern and its size in bytes."""
         return max(((each, each.stat().st_size) for each in self.folder.glob(pattern)), key=_bytes)
 
     async def stop(self) -> None:
-        """In good order: its tables are written."""
+        """Shut the node down cleanly, which flushes its memtables."""
         self.cluster.terminate(self.node)
         assert await self.cluster.stopped(self.node)
 
     async def until(self, reached: Callable[[], bool], what: str, within_s: float) -> float:
-        """Seconds until then."""
+        """Wait until `reached` returns true and return the elapsed seconds."""
         began_s = time.monotonic()
         while not reached():
             assert time.monotonic() - began_s < within_s, f"{what}: {self.child.log_tail()}"
@@ -209,11 +212,11 @@ class Watched:
         return time.monotonic() - began_s
 
     def keeps(self) -> bool:
-        """Whether damaged data are kept aside."""
+        """Return whether the node holds quarantined data."""
         return quarantine.kept(self.folder) is not None
 
     def log_since(self, position: int) -> str:
-        """What it has logged since then."""
+        """Return the node's log output from the given byte offset onward."""
         with self.child.log_path.open("rb") as log:
             log.seek(position)
             return log.read().decode("utf-8", "replace")

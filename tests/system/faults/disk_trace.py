@@ -1,16 +1,16 @@
-"""What a power cut would leave of a node's folder: told by strace, then done to the folder.
+"""Simulates a power failure on a node's data directory from an strace transcript.
 
-strace -f -y shows every write, sync and change of names. Of each file only what was written before
-a sync of it began, and that ended well, is certain; its name is once its folder was synced too.
-`PowerCut.cut` leaves that and no more:
+`strace -f -y` shows every write, sync, rename, link and unlink. Data is durable only if it was
+written before a successful sync of its file began. A file name is durable once its directory has
+been synced. `PowerCut.cut` discards everything else:
 
-- bytes behind the synced length are gone;
-- a place that was written over and not synced is torn (zeros);
-- a file whose name was never synced is gone.
+- Bytes beyond the synced length are truncated.
+- A range that was overwritten and not synced is filled with zeros.
+- A file whose name was never synced is deleted.
 
-As it is, for lack of what was there before: names that were moved or removed stay so. Written with
-mmap or copy_file_range would stay unseen: nothing here does that, and a file whose making was not
-seen fails the cut.
+Renames and deletions are not undone, because the earlier contents are not available. Writes through
+mmap or copy_file_range would be invisible, but nodes use neither. A file whose creation was not
+traced fails the simulation.
 """
 
 from __future__ import annotations
@@ -33,23 +33,27 @@ _BEGUN = re.compile(r"f(?:data)?sync\(\d+<(?P<path>.*?)>")
 _FD = re.compile(r"\d+<(?P<path>.*?)>, (?P<rest>.*)")
 _PATH = re.compile(r'"(?P<path>[^"]*)"')
 _UNFINISHED = " <unfinished ...>"
-# RocksDB's text log, and its lock: nobody reads them.
+# These are RocksDB's info log and lock file, whose contents are never read.
 _UNREAD = re.compile(r"LOG(\.old\..*)?|LOCK")
 
 
 @dataclass(eq=False, slots=True)
 class TracedFile:
-    """written, synced: up to which byte. torn: places below `synced` that were written again."""
+    """The durability state of one traced file.
+
+    `written` and `synced` are byte offsets. `torn` lists the ranges below `synced` that have been
+    overwritten since the last sync.
+    """
 
     written: int = 0
     synced: int = 0
-    named: bool = False  # for good
+    named: bool = False  # The directory entry is durable.
     torn: list[tuple[int, int]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """What a cut took: bytes behind the last sync, places torn, files gone."""
+    """The number of unsynced bytes, torn ranges and files that a power failure discarded."""
 
     bytes: int = 0
     torn: int = 0
@@ -60,7 +64,11 @@ class Dropped:
 
 
 class PowerCut:
-    """Made before a node starts: what its folder holds then is on disk. Then fed the transcript."""
+    """A simulated power failure for one data directory.
+
+    Create the object before the node starts, because it treats the existing files as durable. Then
+    pass the strace transcript to `follow` and call `cut`.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder.resolve()
@@ -69,10 +77,10 @@ class PowerCut:
             for path in _files_in(self._folder)
             for size in [path.stat().st_size]
         }
-        self._unfinished: dict[str, tuple[str, Callable[[], None]]] = {}  # by thread
+        self._unfinished: dict[str, tuple[str, Callable[[], None]]] = {}  # keyed by thread
 
     def follow(self, lines: Iterable[str]) -> None:
-        """Take in a transcript, in its order."""
+        """Process the lines of an strace transcript in order."""
         for line in lines:
             seen = _LINE.fullmatch(line.rstrip("\n"))
             if seen is None:
@@ -89,11 +97,14 @@ class PowerCut:
                 self._ended(text, self._sync_begins(text))
 
     def cut(self) -> Dropped:
-        """Do it to the folder, whose node is dead."""
+        """Discard all data that was not durable from the directory.
+
+        The node must not be running.
+        """
         dropped = Dropped()
         for path in _files_in(self._folder):
             file = self._files.get(path)
-            assert file is not None, f"{path} was made unseen"
+            assert file is not None, f"the creation of {path} was not traced"
             size = path.stat().st_size
             counted = not _UNREAD.fullmatch(path.name)
             if not file.named:
@@ -109,10 +120,10 @@ class PowerCut:
             dropped += Dropped((size - kept) * counted, len(file.torn))
         return dropped
 
-    # ---- inside ----------------------------------------------------------------------------------
+    # ---- transcript processing -------------------------------------------------------------------
 
     def _sync_begins(self, text: str) -> Callable[[], None]:
-        """What is certain once the sync that begins here has succeeded."""
+        """Return a callback that marks as durable what the sync starting on this line covers."""
         seen = _BEGUN.match(text)
         if seen is None:
             return _nothing
@@ -131,7 +142,7 @@ class PowerCut:
 
     def _ended(self, text: str, certain: Callable[[], None]) -> None:
         call = _CALL.match(text)
-        if call is None:  # failed, or cut short by the kill
+        if call is None:  # The call failed or was interrupted by the kill.
             return
         name, arguments, result = call["name"], call["arguments"], int(call["result"])
         if name in {"fsync", "fdatasync"}:
@@ -157,13 +168,13 @@ class PowerCut:
         if not source.is_absolute() or not source.is_relative_to(self._folder):
             return
         if call.startswith("link"):
-            # The same bytes under a second name, which is not certain yet.
+            # A hard link shares the data, but the new name is not durable yet.
             file = self._files[source]
             self._files[paths[1]] = TracedFile(file.written, file.synced)
             return
         file = self._files.pop(source, TracedFile())
         if call.startswith("rename"):
-            # Whatever becomes of the move, a name that was there stays.
+            # An existing target name survives whether or not the rename is durable.
             file.named |= paths[1] in self._files
             self._files[paths[1]] = file
 
@@ -194,4 +205,4 @@ def _name(files: list[TracedFile]) -> None:
 
 
 def _nothing() -> None:
-    """Of a call that makes nothing certain."""
+    """Do nothing. This is the callback for system calls that are not syncs."""

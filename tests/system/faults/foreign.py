@@ -1,4 +1,4 @@
-"""Row 18, of `make faults` and of `make test`."""
+"""A scenario shared by `make faults` and `make test`: a node starts on another cluster's data."""
 
 from __future__ import annotations
 
@@ -14,10 +14,9 @@ OPTIONS = LocalOptions(nodes=1, shards=1)
 
 
 async def foreign_folder_refused(folder: Path) -> str:
-    """Start a node on the data of another cluster's node of the same number.
+    """Start a node on the data directory of another cluster's node and return its error line.
 
-    It ends, and the data stays as it is: its own cluster starts on it again. Answers what the node
-    logged.
+    The node must exit and leave the data unchanged, so that the original cluster can still use it.
     """
     for name in ("a", "b"):
         async with LocalCluster(folder / name, OPTIONS) as cluster:

@@ -1,6 +1,6 @@
-"""What was done to a cluster and what it answered: one Operation each, with its times.
+"""A record of the operations sent to a cluster, with their responses and timestamps.
 
-An operation whose answer never came may have happened: its end is infinity.
+An operation that got no response may still have taken effect, so its end time is infinity.
 """
 
 from __future__ import annotations
@@ -25,19 +25,23 @@ class Kind(Enum):
 
 
 class Outcome(Enum):
-    UNKNOWN = "unknown"  # a delivery that may have happened, or a read without an answer
+    UNKNOWN = "unknown"  # There was no response. A delivery may have taken effect.
     DONE = "done"
-    MISSING = "missing"  # a fetch that found no message
-    WRONG = "wrong"  # a fetch that answered other bytes
+    MISSING = "missing"  # A fetch did not find the message.
+    WRONG = "wrong"  # A fetch returned the wrong bytes.
 
 
 @dataclass(slots=True)
 class Operation:
-    """number: unique, and what a delivered message is known by, whatever was answered.
+    """One client operation and its response.
 
-    modseq: of the state that was answered. newest_uids: the first page of a list, descending.
-    bound_s: how old a BOUNDED read may be. age_s: how old a read's answer says to be at most.
-    gave_up_s: when its client had an error instead.
+    Attributes:
+        number: The unique ID, which also identifies a delivered message without a response.
+        modseq: The MODSEQ of the account state in the response.
+        newest_uids: The first page of a listing, in descending order.
+        bound_s: The maximum staleness requested by a BOUNDED read.
+        age_s: The maximum staleness that the response reported.
+        gave_up_s: The time at which the client got an error instead of a response.
     """
 
     number: int
@@ -66,14 +70,15 @@ class Operation:
 
     @property
     def shows_s(self) -> float:
-        """What was complete before then is in the answer of a read: so much its level promises, and
-        so much it says itself.
+        """The time before which every completed operation must be visible to this read.
+
+        It follows from the consistency level and from the staleness that the response reported.
         """
         return self.start_s if self.linearizable else self.start_s - min(self.age_s, self.bound_s)
 
     @property
     def over_s(self) -> float:
-        """When its client went on."""
+        """The time at which the client got a response or an error."""
         return min(self.end_s, self.gave_up_s)
 
     @property
@@ -83,7 +88,7 @@ class Operation:
 
 @dataclass(slots=True)
 class History:
-    """All operations in the order of their starts, and when faults were there."""
+    """All operations of a run in start order, and the intervals during which faults were active."""
 
     operations: list[Operation] = field(default_factory=list)
     faults: list[tuple[float, float]] = field(default_factory=list)
@@ -113,7 +118,7 @@ class History:
 
     @contextmanager
     def fault(self) -> Iterator[None]:
-        """A fault is there inside the block."""
+        """Record the duration of the block as a fault interval."""
         began_s = time.monotonic()
         try:
             yield
@@ -124,7 +129,7 @@ class History:
         return [operation for operation in self.operations if operation.acknowledged]
 
     def overlapping(self) -> list[Operation]:
-        """Acknowledged operations that were under way while a fault was there."""
+        """Return the acknowledged operations that were in flight during a fault."""
         return [
             each
             for each in self.acknowledged()
@@ -132,13 +137,14 @@ class History:
         ]
 
     def longest_silence_s(self) -> float:
-        """The longest time in which writes of an account waited and none was acknowledged, of
-        those that overlap a fault.
+        """Return the longest write outage of any account that overlaps a fault, in seconds.
+
+        An outage is an interval in which writes were pending and none was acknowledged.
         """
         return self.longest_silence()[0]
 
     def longest_silence(self) -> tuple[float, float]:
-        """The same, and how long after the begin of its fault it began."""
+        """Return the longest write outage and its start relative to its fault, both in seconds."""
         writes = by_account(each for each in self.operations if each.kind is Kind.DELIVER)
         return max(
             (silence for each in writes.values() for silence in self._silences(each)),
@@ -146,7 +152,7 @@ class History:
         )
 
     def _silences(self, writes: Sequence[Operation]) -> Iterator[tuple[float, float]]:
-        """Clients that are busy with reads alone make no silence: none of them asks to write."""
+        """Yield one account's write outages. Time without a pending write does not count."""
         ends = sorted(each.end_s for each in writes if each.acknowledged)
         if not ends:
             yield NEVER, 0.0
@@ -158,7 +164,7 @@ class History:
 
 
 def by_account(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
-    """In the order they come in."""
+    """Group operations by account, preserving their order."""
     found: dict[str, list[Operation]] = {}
     for operation in operations:
         found.setdefault(operation.account, []).append(operation)

@@ -1,4 +1,4 @@
-"""Clients that deliver and read without pause, and record what they did and what was answered."""
+"""A workload whose clients deliver and read continuously and record a history."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from mailraft.wire import errors, tokens
 ACCOUNTS = tuple(f"account-{number}" for number in range(8))
 WORKERS = 24
 CLIENTS = 3
-# Rest after an operation: the nodes share this machine with us.
+# Workers pause after each operation because the nodes run on the same machine.
 PAUSE_S = 0.04
 WRITE_DEADLINE_S = 15.0
 READ_DEADLINE_S = 5.0
-# Of a read at one given replica, that may be cut off, frozen or dead.
+# A read pinned to one replica has a short deadline, since that replica may be unreachable.
 PINNED_DEADLINE_S = 2.0
 PROBE_DEADLINE_S = 0.5
 REACH_DEADLINE_S = 90.0
-# A delivered message is known by its received time: operation n at EPOCH + n milliseconds.
+# The internal date identifies a message: operation n uses EPOCH plus n milliseconds.
 EPOCH = datetime(2001, 1, 1, tzinfo=UTC)
 EPOCH_MS = int(EPOCH.timestamp() * 1000)
 PAGE = 8
@@ -37,17 +37,24 @@ WHOLE_PAGE = 1_000
 
 
 def raw_of(number: int) -> bytes:
-    """What delivery `number` delivers."""
+    """Return the message bytes for the delivery with this operation number."""
     return f"Subject: {number}\r\n\r\n".encode() + b"%d," % number * (number % 97)
 
 
 class Load:
-    """async with Load(cluster, seed=1) as load: faults; then `await load.final()`."""
+    """A background workload that records every operation in `history`.
+
+    Use it as an async context manager, inject faults inside the block, and then read the final
+    state.
+    """
 
     def __init__(
         self, cluster: LocalCluster, *, seed: int = 1, workers: int = WORKERS, pinned: bool = True
     ) -> None:
-        """pinned: some reads go to one given replica, whether that is up or not."""
+        """Create the workload.
+
+        If `pinned` is set, some reads target one replica even if it is down.
+        """
         self.history, self._pinned = History(), pinned
         self._cluster, self._seed, self._workers = cluster, seed, workers
         self._clients: list[AsyncClient] = []
@@ -80,7 +87,7 @@ class Load:
         return len(self.history.acknowledged())
 
     async def more(self, count: int) -> None:
-        """Wait until so many more are acknowledged."""
+        """Wait until `count` more operations have been acknowledged."""
         target, until_s = self.acknowledged + count, time.monotonic() + REACH_DEADLINE_S
         while self.acknowledged < target:
             for task in self._tasks:
@@ -90,16 +97,16 @@ class Load:
             await asyncio.sleep(0.05)
 
     async def stop(self) -> None:
-        """Begin nothing more, wait for what runs. Raises what a worker did not expect."""
+        """Stop the workers after their current operation and raise any unexpected exception."""
         self._stop = True
         await asyncio.gather(*self._tasks)
 
     async def final(self) -> dict[str, list[Stored]]:
-        """All messages of all accounts, linearizably."""
+        """Return all messages of every account, using linearizable reads."""
         return {account: await self._all_of(account) for account in ACCOUNTS}
 
     async def check_bodies(self, count: int) -> None:
-        """The bytes of some acknowledged messages are those that were sent."""
+        """Assert that a sample of the acknowledged messages has the bytes that were sent."""
         delivered = [
             each for many in self._delivered.values() for each in many
         ]  # tidy: a plain dict
@@ -107,7 +114,7 @@ class Load:
             body = await self._clients[0].fetch_body(
                 each.account, each.message_id, consistency=Consistency.LINEARIZABLE
             )
-            assert body == raw_of(each.number), f"{each} holds other bytes"
+            assert body == raw_of(each.number), f"{each} has the wrong bytes"
 
     async def _all_of(self, account: str) -> list[Stored]:
         messages = self._clients[0].iter_messages(
@@ -174,7 +181,7 @@ class Load:
         seen(operation, page.state)
 
     async def _fetch(self, account: str, session: int, chance: Random) -> None:
-        """Something that was acknowledged in this session."""
+        """Fetch a message whose delivery was acknowledged in this session."""
         delivered = self._delivered.get((account, session))
         if not delivered:
             return
@@ -208,7 +215,7 @@ def _read_args(level: Consistency, node: int) -> ReadArgs:
 
 
 def seen(operation: Operation, state: str) -> None:
-    """It was answered, with this state."""
+    """Record that the operation succeeded and returned this account state."""
     operation.end_s = time.monotonic()
     decoded = tokens.decode_state(state)
     operation.incarnation, operation.modseq = decoded.incarnation, decoded.modseq
@@ -216,7 +223,9 @@ def seen(operation: Operation, state: str) -> None:
 
 
 async def serves(cluster: LocalCluster, node: int, deadline_s: float) -> float:
-    """Seconds until the node answers linearizable reads of every account by its own replica."""
+    """Wait until the node's own replicas serve linearizable reads, and return the elapsed
+    seconds.
+    """
     began_s = time.monotonic()
     args = _read_args(Consistency.LINEARIZABLE, node)
     args["deadline_s"] = PROBE_DEADLINE_S

@@ -1,9 +1,8 @@
-"""A network between nodes that can be cut and slowed down: a TCP proxy for every pair of them.
+"""TCP proxies between all pairs of nodes that simulate partitions and delays.
 
-Each node is told to reach its peers by proxies; clients and the router have the true addresses, so
-a node that is cut off from its peers still has clients. A direction
-that is cut holds back its bytes, as a network that drops packets does to TCP: connections stay and
-are silent; handshakes of new ones come to nothing.
+Nodes reach their peers through the proxies. Clients and the router use the real addresses, so a
+partitioned node still has clients. A cut direction holds back its bytes, which looks like packet
+loss to TCP: existing connections stay open but silent, and new handshakes do not complete.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from mailraft.cluster.ops.local.child import Child
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 CHUNK_BYTES = 64 * 1024
-# Chunks that wait on one connection for their time; past it the sender is read no further.
+# The proxy stops reading from the sender when this many chunks are queued on a connection.
 CHUNKS_MAX = 256
 Direction = tuple[int, int]
-"""From node, to node."""
+"""A direction of traffic, as a source node and a destination node."""
 
 
 class Network:
-    """Who hears whom, and how late."""
+    """The proxies between nodes, with the current set of cut directions and the delay."""
 
     def __init__(self, seed: int = 1) -> None:
         self._cut: set[Direction] = set()
@@ -39,7 +38,7 @@ class Network:
         self._sockets: list[socket.socket] = []
 
     async def cut(self, directions: Iterable[Direction]) -> None:
-        """Exactly these hear nothing from now on."""
+        """Block exactly these directions and unblock all others."""
         async with self._changed:
             self._cut = set(directions)
             self._changed.notify_all()
@@ -48,11 +47,11 @@ class Network:
         await self.cut(())
 
     def delay(self, most_s: float) -> None:
-        """Every piece takes up to so long, drawn anew for each."""
+        """Delay each chunk by a random time of up to `most_s` seconds."""
         self._delay_max_s = most_s
 
     def listen(self, source: int, target: int, address: str) -> str:
-        """The address of a new proxy for connections that `source` opens to `target`."""
+        """Start a proxy for connections from `source` to `target` and return its address."""
         listening = socket.create_server((ports.LOOPBACK, 0), backlog=64)
         self._sockets.append(listening)
         self._begin(self._serve(listening, (source, target), address))
@@ -94,7 +93,7 @@ class Network:
                     pump.cancel()
                 await asyncio.gather(*pumps, return_exceptions=True)
         except OSError:
-            pass  # the node does not run: the connection ends, as it would without us
+            pass  # The target is down, so the connection closes as it would without the proxy.
         finally:
             for each in writers:
                 each.transport.abort()
@@ -131,7 +130,7 @@ class Network:
 
 
 class ProxiedCluster(LocalCluster):
-    """A local cluster whose nodes reach each other through `network` only."""
+    """A local cluster whose nodes reach each other only through the proxies of `network`."""
 
     def __init__(self, folder: Path, options: LocalOptions) -> None:
         super().__init__(folder, options)
@@ -154,7 +153,7 @@ class ProxiedCluster(LocalCluster):
 
 
 def both_ways(ones: Iterable[int], others: Iterable[int]) -> set[Direction]:
-    """Every direction between one of these and one of those."""
+    """Return both directions between every node in `ones` and every node in `others`."""
     right = list(others)
     pairs = {(a, b) for a in ones for b in right}
     return pairs | {(b, a) for a, b in pairs}

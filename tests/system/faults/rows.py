@@ -1,4 +1,4 @@
-"""One run: a cluster under load, a fault, the verdict, and its row of the summary."""
+"""Checks the history of a fault scenario and collects the rows of the summary table."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from tests.system.faults.load import Load
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 
-# faults.md: a run that has less proves nothing.
+# A run with fewer operations than this is inconclusive.
 ACKNOWLEDGED_MIN = 1_000
 OVERLAPPING_MIN = 100
 BODIES = 100
 SERVES_AGAIN_S = 5.0
-HEADER = ("fault", "operations", "acknowledged", "overlapping", "lost", "stale", "silence s", "")
+HEADER = ("fault", "operations", "acknowledged", "overlapping", "lost", "stale", "outage s", "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,12 +38,12 @@ ROWS: list[tuple[str, ...]] = []
 
 
 def note(fault: str, remark: str) -> None:
-    """A row of a fault that is judged otherwise than by a history."""
+    """Add a summary row for a scenario that is not checked through a history."""
     ROWS.append((fault, *("-",) * (len(HEADER) - 2), remark))
 
 
 def table() -> list[str]:
-    """The rows so far, in columns."""
+    """Return the summary rows as aligned lines of text."""
     lines = [HEADER, *ROWS]
     widths = [max(len(line[column]) for line in lines) for column in range(len(HEADER))]
     return ["  ".join(map(str.ljust, line, widths)).rstrip() for line in lines]
@@ -52,7 +52,10 @@ def table() -> list[str]:
 async def judge(
     fault: str, cluster: LocalCluster, load: Load, remark: str = "", *, void_below: bool = True
 ) -> Row:
-    """Stop the load, wait until all is well again, check everything, and fill in the row."""
+    """Wait for the cluster to recover, stop the load, check the history and add a summary row.
+
+    If `void_below` is set, a run with too few operations fails as inconclusive.
+    """
     await cluster.wait_ready()
     await load.more(50)
     await load.stop()
@@ -74,6 +77,6 @@ async def judge(
     assert not violations, f"{fault}: {dict(kinds)}; first: {violations[0].text}"
     await load.check_bodies(BODIES)
     if void_below:
-        assert row.acknowledged >= ACKNOWLEDGED_MIN, f"void: {row}"
-        assert row.overlapping >= OVERLAPPING_MIN, f"void: {row}"
+        assert row.acknowledged >= ACKNOWLEDGED_MIN, f"too few acknowledged operations: {row}"
+        assert row.overlapping >= OVERLAPPING_MIN, f"too few operations during the fault: {row}"
     return row

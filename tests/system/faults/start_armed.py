@@ -1,9 +1,9 @@
-"""Starts a node with failpoints, and with a log that is compacted early.
+"""Starts a node with failpoints and early log compaction.
 
 python start_armed.py FAILPOINTS LATER ENTRIES_MAX mailraft.cluster.cli node --config ...
 
-LATER holds instead of FAILPOINTS from the first SIGUSR2 on: a fault that begins while it serves.
-The upgrade tests start nodes of the last release by it too.
+On SIGUSR2, LATER replaces FAILPOINTS, so a fault can begin while the node is serving. The upgrade
+tests also use this script to start nodes of the previous release.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from mailraft.node.consensus.compaction import CompactionLimits
 
 try:
     from mailraft.node.common import failpoints
-except ImportError:  # 0.3.0
+except ImportError:  # Release 0.3.0 has the module at its old location.
     from mailraft.node import failpoints
 
 
 def main() -> None:
-    """Arm, then be the module."""
+    """Arm the failpoints and run the given module as `__main__`."""
     specification, later, entries_max, module = sys.argv[1:5]
     failpoints.arm(specification)
     signal.signal(signal.SIGUSR2, lambda *_: failpoints.arm(later))
-    # What CompactionLimits() is from here on: the settings of consensus are made later.
+    # Patching the defaults works because the consensus settings are created later.
     CompactionLimits.__init__.__defaults__ = (int(entries_max), 1 << 20, 1 << 20)
     sys.argv = [module, *sys.argv[5:]]
     runpy.run_module(module, run_name="__main__", alter_sys=True)

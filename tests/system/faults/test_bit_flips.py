@@ -1,7 +1,8 @@
-"""Row 7: a bit flips in each kind of file of one of three nodes, one kind at a time.
+"""Tests that flip a bit in each type of file on one of three nodes.
 
-Found, never served, never led with, repaired from the peers, and nothing acknowledged is lost.
-A supervisor starts a node again that ends by itself, as systemd does.
+The corruption must be detected and repaired from the peers. The node must never serve corrupt data
+or lead a shard that it has not recovered, and no acknowledged write may be lost. A supervisor
+restarts the node when it exits, as systemd does.
 """
 
 from __future__ import annotations
@@ -31,13 +32,13 @@ pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 VICTIM, SHARDS, MESSAGES = 3, 2, 100
 REPAIRED = "has been restored from its peers"
-# Of a log that a node leaves, well past its last mark.
+# The write-ahead log must grow to this size, so that it extends well beyond its last watermark.
 LOG, LOG_BYTES = "write-ahead log", 128 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """Of file, and when its bit flips: while the node runs, or while it is down."""
+    """A file type to corrupt, and whether the node is running when the bit flips."""
 
     name: str
     pattern: str
@@ -58,13 +59,13 @@ REBUILT = (
     Kind("MANIFEST", "db/MANIFEST-*", running=False),
     Kind("CURRENT", "db/CURRENT", running=False, at=0.9),
 )
-# What nobody is served from: told, and the node goes on.
+# No data is served from these files, so the node logs the corruption and keeps running.
 TOLD = ("OPTIONS-*", "IDENTITY", "rocksdict-config.json")
 
 
 @pytest.fixture
 async def flipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
-    """Three nodes with small memtables, ready."""
+    """Yield a ready cluster of three nodes with small memtables."""
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SmallMemoryChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=SHARDS)) as running:
         await running.wait_ready()
@@ -72,14 +73,14 @@ async def flipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 @pytest.mark.parametrize("kind", REBUILT, ids=str)
-async def test_a_bit_flips_in_what_is_stored(flipped: LocalCluster, kind: Kind) -> None:
-    """The node finds it by its scrub, or at its start; ends, and is filled again by its peers."""
+async def test_corrupt_data_file_is_repaired_from_peers(flipped: LocalCluster, kind: Kind) -> None:
+    """A node detects a corrupt data file in a scrub or at startup and recovers from its peers."""
     watched, mail = Watched(flipped, VICTIM), Mail(flipped, VICTIM)
     async with flipped.client() as client:
         for account in ACCOUNTS:
             await client.create_account(account)
         await mail.deliver(client, MESSAGES)
-        await watched.stop()  # what it has is in tables and blobs then
+        await watched.stop()  # A clean shutdown flushes the data to SST and blob files.
         flipped.start(VICTIM)
         await flipped.wait_ready()
         async with mail.going_on():
@@ -87,18 +88,18 @@ async def test_a_bit_flips_in_what_is_stored(flipped: LocalCluster, kind: Kind) 
         await mail.all_there(client, VICTIM)
     assert not mail.wrong
     assert not watched.led_while_fetching
-    assert mail.served_by_victim > 0, "nobody read there: nothing is shown"
+    assert mail.served_by_victim > 0, "inconclusive: the victim served no reads"
 
 
 async def damaged(watched: Watched, mail: Mail, kind: Kind) -> None:
-    """Flip, have it found and repaired, and fill in the row."""
+    """Flip a bit, wait for detection and repair, and add a summary row."""
     ended, kept = watched.ended, len(mail.kept)
     log = watched.log_position()
     if kind.running:
         path = await watched.settled(kind.pattern)
         async with watched.supervised():
             await watched.scrubbed()
-            assert watched.ended == ended, "it found damage where there is none"
+            assert watched.ended == ended, "the scrub reported corruption in intact files"
             flip(path, kind.at)
             began_s = time.monotonic()
             await watched.scrubbed()
@@ -108,14 +109,14 @@ async def damaged(watched: Watched, mail: Mail, kind: Kind) -> None:
     else:
         if kind.name == LOG:
             await watched.until(lambda: watched.largest(kind.pattern)[1] > LOG_BYTES, LOG, ENDS_S)
-        watched.cluster.kill(watched.node)  # in good order it leaves an empty log
+        watched.cluster.kill(watched.node)  # A clean shutdown would leave an empty log.
         flip(watched.largest(kind.pattern)[0], kind.at)
         began_s = time.monotonic()
         watched.cluster.start(watched.node)
         async with watched.supervised():
-            await watched.until(watched.keeps, "not set aside", ENDS_S)
+            await watched.until(watched.keeps, "the store was not quarantined", ENDS_S)
             await watched.until(
-                lambda: REPAIRED in watched.log_since(log), "not repaired", REPAIRED_S
+                lambda: REPAIRED in watched.log_since(log), "the store was not repaired", REPAIRED_S
             )
         repaired_s = time.monotonic() - began_s
         assert watched.ended == ended
@@ -123,13 +124,15 @@ async def damaged(watched: Watched, mail: Mail, kind: Kind) -> None:
     assert REPAIRED in watched.log_since(log)
     assert not watched.keeps()
     await watched.cluster.wait_ready()
-    assert len(mail.kept) > kept, "no mail was taken meanwhile"
-    note(f"7 bit flip: {kind.name}", f"found by {by}; repaired in {repaired_s:.1f} s; 0 lost")
+    assert len(mail.kept) > kept, "no message was accepted during the repair"
+    note(f"bit flip: {kind.name}", f"found by {by}; repaired in {repaired_s:.1f} s; 0 lost")
 
 
-async def test_a_bit_flips_in_what_nothing_is_served_from(flipped: LocalCluster) -> None:
-    """RocksDB's notes to itself are told of and harm nothing; the copy of the map is written again,
-    or not used at a start; one of the watermark's two slots is told of, and the other counts.
+async def test_corrupt_auxiliary_file_needs_no_rebuild(flipped: LocalCluster) -> None:
+    """Corruption in a file that holds no mail data does not cause a rebuild.
+
+    Corrupt RocksDB metadata files are only logged. The copy of the cluster map is rewritten, or
+    ignored at startup. If one watermark slot is corrupt, the node uses the other.
     """
     watched, mail = Watched(flipped, VICTIM), Mail(flipped, VICTIM)
     async with flipped.client() as client:
@@ -144,7 +147,7 @@ async def test_a_bit_flips_in_what_nothing_is_served_from(flipped: LocalCluster)
                 flip(path)
                 await watched.scrubbed()
                 assert "The file is never read" in watched.log_since(log)
-                note(f"7 bit flip: {name}", "found by scrub; harmless: nothing reads it")
+                note(f"bit flip: {name}", "found by scrub; harmless: nothing reads it")
 
             path = await watched.settled(MAP_FILE)
             await watched.scrubbed()
@@ -153,12 +156,12 @@ async def test_a_bit_flips_in_what_nothing_is_served_from(flipped: LocalCluster)
             await watched.scrubbed()
             mapfile.load(path, sealed=True)
             repaired_s = time.monotonic() - began_s
-            note("7 bit flip: copy of the map", f"found by scrub; repaired in {repaired_s:.1f} s")
+            note("bit flip: cluster map copy", f"found by scrub; repaired in {repaired_s:.1f} s")
         assert not watched.ended
 
         await watched.stop()
         flip(path)
-        flip(watched.folder / "watermark", at=0.0)  # the first of its two slots
+        flip(watched.folder / "watermark", at=0.0)  # This is the first of its two slots.
         log = watched.log_position()
         flipped.start(VICTIM)
         await flipped.wait_ready()
@@ -166,5 +169,5 @@ async def test_a_bit_flips_in_what_nothing_is_served_from(flipped: LocalCluster)
         mapfile.load(path, sealed=True)
         assert not watched.keeps()
         await mail.all_there(client, VICTIM)
-        note("7 bit flip: copy of the map, watermark", "found by start; repaired by it")
+        note("bit flip: cluster map copy, watermark", "found and repaired at startup")
     assert not mail.wrong

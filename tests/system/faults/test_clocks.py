@@ -1,4 +1,4 @@
-"""Row 9: wall clocks that jump."""
+"""Fault tests in which the wall clock of a node jumps."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ HOUR_S = 3_600
 YEAR_S = 365 * 24 * HOUR_S
 SERVES_LIMIT_S = 30.0
 HANDS_OVER_S = 10.0
-# What no stamp of this test is old, nor ahead.
+# Every timestamp in this test must be within this distance of the real time.
 STAMP_OFF_MS = 10 * 60 * 1000
 
 
 @pytest.fixture
 async def jumping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
-    """Three nodes with clocks of their own, ready; skips the test without libfaketime."""
+    """Yield a ready cluster whose nodes have adjustable clocks. Skip without libfaketime."""
     if faketime_library() is None:
-        note("9 clock jumps", "skipped: libfaketime is not installed (apt: faketime)")
+        note("clock jumps", "skipped: libfaketime is not installed (apt: faketime)")
         pytest.skip("libfaketime is not installed")
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", JumpingChild)
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as running:
@@ -43,16 +43,17 @@ async def jumping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 def clock_of(cluster: LocalCluster, node: int) -> JumpingChild:
-    """Of a node's process."""
+    """Return the node's child process, which controls its clock."""
     child = next(each for each in cluster.children() if each.name == f"n{node}")
     assert isinstance(child, JumpingChild)
     return child
 
 
 async def test_a_clock_that_jumps(jumping: LocalCluster) -> None:
-    """A leader's clock jumps an hour ahead, then behind, and it starts anew with it there: others
-    lead meanwhile, reads stay right, stamped times never run backwards nor off, and its peers take
-    it back.
+    """A leader whose clock jumps an hour forward or backward loses leadership.
+
+    Reads stay correct, and message timestamps stay accurate and monotonic. The node rejoins even if
+    it restarts with the wrong clock.
     """
     again_s = 0.0
     async with Load(jumping, seed=9) as load:
@@ -73,14 +74,15 @@ async def test_a_clock_that_jumps(jumping: LocalCluster) -> None:
             clock_of(jumping, leader).jump(0)
             await asyncio.sleep(SEEN_S)
             await load.more(100)
-        await judge("9 clock jumps", jumping, load, f"+1 h, -1 h; serves again {again_s:.1f} s")
+        await judge("clock jumps", jumping, load, f"+1 h, -1 h; serves again {again_s:.1f} s")
         await check_stamps(jumping)
 
 
 @pytest.mark.parametrize("jump_s", [YEAR_S, -YEAR_S], ids=["ahead", "back"])
 async def test_a_clock_that_jumps_while_a_node_is_down(jumping: LocalCluster, jump_s: int) -> None:
-    """With one of three nodes gone, a leader's clock jumps a year: no mail is expunged before its
-    time, deliveries go on under another leader, and stamps stay right.
+    """A leader's clock that jumps a year while another node is down does not expire any message.
+
+    Deliveries continue under another leader, and timestamps stay correct.
     """
     async with jumping.client(deadline_s=SERVES_LIMIT_S) as client:
         for account in ACCOUNTS:
@@ -92,7 +94,7 @@ async def test_a_clock_that_jumps_while_a_node_is_down(jumping: LocalCluster, ju
         leaders = await jumping.leaders()
         down = next(node for node in jumping.nodes if node != leaders[1])
         jumping.kill(down)
-        await asyncio.sleep(HEARD_S_MAX + 1)  # its clock has no say any more
+        await asyncio.sleep(HEARD_S_MAX + 1)  # The dead node's clock sample expires.
         leader = await jumping.leader_of(1)
         assert leader is not None
         clock_of(jumping, leader).jump(jump_s)
@@ -101,15 +103,15 @@ async def test_a_clock_that_jumps_while_a_node_is_down(jumping: LocalCluster, ju
         for _ in range(20):
             receipt = await client.deliver(b"Subject: after\r\n\r\n", to=ACCOUNTS)
             receipt.raise_for_failures()
-            await asyncio.sleep(0.2)  # upkeep looks once a second
+            await asyncio.sleep(0.2)  # Maintenance runs once per second.
         for account in ACCOUNTS:
             assert (await client.get_mailbox(account, "INBOX")).total_messages == 21
     await check_stamps(jumping)
-    note("9 clock jumps", f"{jump_s:+d} s with a node down: nothing expunged")
+    note("clock jumps", f"{jump_s:+d} s with a node down: nothing expunged")
 
 
 async def another_leads(cluster: LocalCluster, wrong: int) -> None:
-    """Shard 1, soon."""
+    """Wait until shard 1 is led by a node other than `wrong`."""
     until_s = time.monotonic() + HANDS_OVER_S
     while await cluster.leader_of(1) in (None, wrong):
         assert time.monotonic() < until_s, f"node {wrong} leads with a wrong clock"
@@ -117,7 +119,7 @@ async def another_leads(cluster: LocalCluster, wrong: int) -> None:
 
 
 async def check_stamps(cluster: LocalCluster) -> None:
-    """When messages were saved, in the order they were, by clocks that were right."""
+    """Assert that the saved timestamps of all messages are accurate and never decrease."""
     now_ms = time.time_ns() // 1_000_000
     async with cluster.client() as client:
         for account in ACCOUNTS:

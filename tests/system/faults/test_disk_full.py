@@ -1,4 +1,4 @@
-"""Row 8: disks that fill up. Each node has a small file system of its own, in memory."""
+"""Fault tests with full disks. Each node has its own small in-memory file system."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ from mailraft.wire import errors
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 DISK_MIB, MEMTABLES_MIB, SHARDS = 60, 4, 2
-# More than mail takes between two looks: a memtable may be written out, too.
+# The reserve must cover the writes between two disk checks, including a memtable flush.
 RESERVE_RATIO = 0.2
 RESERVE_BYTES = int(DISK_MIB * 1024**2 * RESERVE_RATIO)
 FOR_MAIL_BYTES = 2 * RESERVE_BYTES
 ACCOUNTS = tuple(f"account-{number}" for number in range(4))
 MESSAGE_BYTES, SMALL_BYTES, PAUSE_S = 128 * 1024, 1024, 0.1
-MESSAGES_MAX = 400  # more than fits
+MESSAGES_MAX = 400  # This is more than the disks can hold.
 HANDS_OVER_S, ROOM_SEEN_S, ENDS_S = 3.0, 10.0, 30.0
 BALLAST = "ballast"
-# What was acknowledged, by account and message.
+# The bytes of the acknowledged messages, keyed by account and message ID.
 Kept = dict[tuple[str, str], bytes]
 
 
 class SmallDiskChild(Child):
-    """As LocalCluster starts it; a node's data lie on a file system that only it sees."""
+    """A child process whose data directory is a small tmpfs in a private mount namespace."""
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
         super().__init__(name, arguments, log_path)
@@ -58,11 +58,11 @@ class SmallDiskChild(Child):
 
     @property
     def disk(self) -> Path:
-        """The same file system, for us."""
+        """The path at which the test process can access the node's file system."""
         return Path(f"/proc/{self.pid}/root") / self.data.relative_to("/")
 
     def fill(self, left_bytes: int) -> None:
-        """Leave no more than this."""
+        """Grow a ballast file until only `left_bytes` are free."""
         free_bytes = shutil.disk_usage(self.disk).free
         with (self.disk / BALLAST).open("ab") as ballast:
             size_bytes = ballast.tell()
@@ -70,8 +70,9 @@ class SmallDiskChild(Child):
 
     @contextmanager
     def keep(self) -> Iterator[None]:
-        """The process ends in here, and its file system with it: what is on it, apart from what
-        `fill` took, is there for the next.
+        """Preserve the file system's contents, except for the ballast, for the node's next start.
+
+        The process must exit inside the block. Its tmpfs would otherwise disappear with it.
         """
         disk = os.open(self.disk, os.O_RDONLY)
         try:
@@ -83,12 +84,12 @@ class SmallDiskChild(Child):
             os.close(disk)
 
     def clear(self) -> None:
-        """Give back what `fill` took."""
+        """Delete the ballast file that `fill` created."""
         (self.disk / BALLAST).unlink()
 
 
 def why_not() -> str:
-    """What keeps a test from mounting anything; empty: nothing."""
+    """Return why a tmpfs cannot be mounted here, or an empty string if it can."""
     mount = ("unshare", "-Urm", "mount", "-t", "tmpfs", "disk", "/mnt")
     try:
         tried = subprocess.run(mount, capture_output=True, text=True, timeout=10, check=False)
@@ -99,11 +100,11 @@ def why_not() -> str:
 
 @pytest.fixture
 async def small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
-    """Three nodes with small disks, ready; skips the test where nothing may be mounted."""
+    """Yield a ready cluster of three nodes with small disks. Skip if mounting is not allowed."""
     reason = why_not()
     if reason:
-        note("8 disk full", f"skipped: {reason}")
-        pytest.skip(f"no file system of its own for a node: {reason}")
+        note("disk full", f"skipped: {reason}")
+        pytest.skip(f"cannot mount a private file system for a node: {reason}")
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SmallDiskChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=SHARDS)) as running:
         await running.wait_ready()
@@ -111,16 +112,19 @@ async def small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
 
 def child_of(cluster: LocalCluster, node: int) -> SmallDiskChild:
-    """Of a node's process."""
+    """Return the child process of a node."""
     child = next(each for each in cluster.children() if each.name == f"n{node}")
     assert isinstance(child, SmallDiskChild)
     return child
 
 
 async def test_disks_that_fill_up(small: LocalCluster) -> None:
-    """A leader with a full disk hands over in 3 s and writes go on; once mail fills all disks more
-    is refused, deletes are taken and nothing is lost; with room again all is taken. A node that
-    runs out of its reserve too ends in order, the others go on, and it comes back with all it had.
+    """Full disks cause leadership transfer or rejected deliveries, but never data loss.
+
+    A leader with a full disk transfers leadership, and writes continue. When all disks are full,
+    deliveries are rejected and deletions are accepted. Deliveries resume once space is free. A node
+    that also exhausts its reserve exits cleanly while the others continue, and it restarts with all
+    of its data.
     """
     disks = {node: child_of(small, node) for node in small.nodes}
     async with small.client() as client:
@@ -155,14 +159,14 @@ async def test_disks_that_fill_up(small: LocalCluster) -> None:
         await small.wait_ready()
         await check(client, kept, node=dies)
     note(
-        "8 disk full",
-        f"led elsewhere after {moved_s:.1f} s; {acknowledged} acknowledged until all were full, "
-        f"0 lost; mail taken {again_s:.1f} s after there was room",
+        "disk full",
+        f"leadership moved after {moved_s:.1f} s; {acknowledged} acknowledged until all were "
+        f"full, 0 lost; deliveries resumed {again_s:.1f} s after space was freed",
     )
 
 
 async def fill_by_mail(client: AsyncClient, count: int, size_bytes: int) -> Kept:
-    """Deliver so many, or until a disk is full for all who could lead; what was acknowledged."""
+    """Deliver `count` messages, stopping early on a full disk, and return those acknowledged."""
     kept: Kept = {}
     for number in range(count):
         account = ACCOUNTS[number % len(ACCOUNTS)]
@@ -177,7 +181,7 @@ async def fill_by_mail(client: AsyncClient, count: int, size_bytes: int) -> Kept
 
 
 async def others_lead(cluster: LocalCluster, full: int) -> float:
-    """Seconds until every shard is led elsewhere."""
+    """Wait until other nodes lead every shard, and return the elapsed seconds."""
     began_s = time.monotonic()
     while full in (leaders := await cluster.leaders()).values() or len(leaders) < SHARDS:
         assert time.monotonic() - began_s < HANDS_OVER_S, f"node {full} leads with a full disk"
@@ -186,7 +190,7 @@ async def others_lead(cluster: LocalCluster, full: int) -> float:
 
 
 async def check(client: AsyncClient, kept: Kept, node: int = 0) -> None:
-    """All that was acknowledged is there, byte for byte, and nothing else. node: 0: any."""
+    """Assert that exactly the acknowledged messages are stored. Node 0 means any replica."""
     where = ReadArgs(consistency=Consistency.LINEARIZABLE)
     if node:
         where["replica"] = replica_id(node, 1)
@@ -199,23 +203,29 @@ async def check(client: AsyncClient, kept: Kept, node: int = 0) -> None:
 
 
 async def takes_mail_again(client: AsyncClient, kept: Kept) -> float:
-    """Seconds until every account does."""
+    """Wait until every account accepts deliveries again, and return the elapsed seconds."""
     began_s = time.monotonic()
     while len(told := await fill_by_mail(client, len(ACCOUNTS), SMALL_BYTES)) < len(ACCOUNTS):
         kept |= told
-        assert time.monotonic() - began_s < ROOM_SEEN_S, "no mail is taken, and there is room"
+        assert time.monotonic() - began_s < ROOM_SEEN_S, (
+            "deliveries are rejected although space is free"
+        )
         await asyncio.sleep(0.1)
     kept |= told
     return time.monotonic() - began_s
 
 
 async def ends_without_room(client: AsyncClient, disk: SmallDiskChild, kept: Kept) -> None:
-    """Not one byte is left: it ends by itself with an error, and tells why; mail goes on."""
+    """Fill the disk completely and assert that the node exits with an error while writes
+    continue.
+    """
     with disk.keep():
         disk.fill(left_bytes=0)
         began_s = time.monotonic()
         while disk.running:
-            assert time.monotonic() - began_s < ENDS_S, f"{disk.name} runs on without room"
+            assert time.monotonic() - began_s < ENDS_S, (
+                f"{disk.name} keeps running without free space"
+            )
             kept |= await fill_by_mail(client, len(ACCOUNTS), SMALL_BYTES)
             await asyncio.sleep(0.1)
     assert disk.exit_status == ExitCode.FAILED

@@ -1,4 +1,4 @@
-"""What a power cut leaves, from transcripts of strace."""
+"""Tests of the power failure simulation with handwritten strace transcripts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SYNC = "8 fdatasync(9<{f}>) = 0\n"
 
 
 def left_of(folder: Path, transcript: str, name: str = "000004.log", size: int = 20) -> int | None:
-    """The size of a file that was new and is 20 bytes long now, after a cut; None: it is gone."""
+    """Return the size of a new file after a simulated power failure, or None if it is deleted."""
     cut = PowerCut(folder)
     path = folder / name
     path.write_bytes(b"x" * size)
@@ -28,8 +28,8 @@ def left_of(folder: Path, transcript: str, name: str = "000004.log", size: int =
     [
         ("synced in between", OPEN + TEN + SYNC + NAMED + TEN, 10),
         ("never synced", OPEN + NAMED + TEN + TEN, 0),
-        ("no name", OPEN + TEN + TEN + SYNC, None),
-        ("the name came after the folder's sync", NAMED + OPEN + TEN + TEN + SYNC, None),
+        ("directory never synced", OPEN + TEN + TEN + SYNC, None),
+        ("created after the directory sync", NAMED + OPEN + TEN + TEN + SYNC, None),
         ("the sync failed", OPEN + NAMED + TEN + SYNC + TEN + "8 fsync(9<{f}>) = -1 EIO (x)\n", 10),
         (
             "written while the sync ran",
@@ -42,7 +42,7 @@ def left_of(folder: Path, transcript: str, name: str = "000004.log", size: int =
             10,
         ),
         (
-            "the sync did not come back",
+            "the sync did not return",
             OPEN + NAMED + TEN + SYNC + TEN + "8 fdatasync(9<{f}> <unfinished ...>\n"
             "8 +++ killed by SIGKILL +++\n",
             10,
@@ -60,13 +60,15 @@ def left_of(folder: Path, transcript: str, name: str = "000004.log", size: int =
         ),
     ],
 )
-def test_what_is_left(tmp_path: Path, why: str, transcript: str, left: int | None) -> None:
-    """Only what was written before a sync began that ended well, under a name that was synced."""
+def test_only_synced_data_survives(
+    tmp_path: Path, why: str, transcript: str, left: int | None
+) -> None:
+    """Data survives only if a successful sync began after the write and the name is durable."""
     assert left_of(tmp_path, transcript) == left, why
 
 
-def test_what_was_there_before_stays_and_a_place_written_over_is_torn(tmp_path: Path) -> None:
-    """The one slot of two that was being written is lost, the other is whole."""
+def test_unsynced_overwrite_is_torn(tmp_path: Path) -> None:
+    """Of two overwritten slots, the synced one is intact and the unsynced one is zeroed."""
     path = tmp_path / "watermark"
     path.write_bytes(b"a" * 8)
     cut = PowerCut(tmp_path)
@@ -77,8 +79,8 @@ def test_what_was_there_before_stays_and_a_place_written_over_is_torn(tmp_path: 
     assert path.read_bytes() == b"bbbb\0\0\0\0"
 
 
-def test_a_rename_takes_a_whole_file_along(tmp_path: Path) -> None:
-    """CURRENT: made under another name, synced, moved over the old one."""
+def test_rename_preserves_synced_data(tmp_path: Path) -> None:
+    """A file that is synced and then renamed over CURRENT survives intact."""
     current, fresh = tmp_path / "CURRENT", tmp_path / "000007.dbtmp"
     current.write_bytes(b"x" * 10)
     cut = PowerCut(tmp_path)
@@ -88,7 +90,7 @@ def test_a_rename_takes_a_whole_file_along(tmp_path: Path) -> None:
     assert current.stat().st_size == 10
 
 
-def test_a_file_made_unseen_fails_the_cut(tmp_path: Path) -> None:
-    """A transcript with holes proves nothing."""
-    with pytest.raises(AssertionError, match="made unseen"):
+def test_untraced_file_fails_the_simulation(tmp_path: Path) -> None:
+    """An incomplete transcript is rejected because it would prove nothing."""
+    with pytest.raises(AssertionError, match="was not traced"):
         left_of(tmp_path, "")

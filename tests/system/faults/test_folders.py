@@ -1,4 +1,4 @@
-"""Rows 17 and 18: whose folder it is, and what is in it."""
+"""Fault tests with a data directory that is empty or belongs to another cluster."""
 
 from __future__ import annotations
 
@@ -20,9 +20,11 @@ EMPTY_MAJORITY_S = 6.0
 SERVES_LIMIT_S = 60.0
 
 
-async def test_an_empty_folder(cluster: LocalCluster) -> None:
-    """What nodes 1 and 3 acknowledged while 2 was down is on 1 alone once 3 has lost its folder:
-    2 and the empty 3, a majority by number, must elect nobody and serve nothing without 1.
+async def test_node_with_empty_directory_does_not_vote(cluster: LocalCluster) -> None:
+    """A stale node and a node that lost its data directory cannot form a majority.
+
+    Node 2 misses writes that nodes 1 and 3 acknowledge, and node 3 then loses its data. Only node 1
+    has those writes, so nodes 2 and 3 must not elect a leader or serve requests without it.
     """
     async with Load(cluster, seed=17) as load:
         await load.more(300)
@@ -39,7 +41,7 @@ async def test_an_empty_folder(cluster: LocalCluster) -> None:
             await cluster.wait_ready()
             again_s = await serves(cluster, 3, SERVES_LIMIT_S)
         await load.more(200)
-        await judge("17 an empty folder", cluster, load, f"rebuilt {again_s:.1f} s after")
+        await judge("empty data directory", cluster, load, f"rebuilt after {again_s:.1f} s")
 
 
 async def _nobody_leads(cluster: LocalCluster) -> None:
@@ -47,9 +49,9 @@ async def _nobody_leads(cluster: LocalCluster) -> None:
     answered = False
     until_s = loop.time() + EMPTY_MAJORITY_S
     while loop.time() < until_s or not answered:
-        assert loop.time() < until_s + 30, "nodes 2 and 3 do not answer"
-        missing = await cluster._not_ready()  # it says why
-        assert missing, "elected with the vote of an empty folder"
+        assert loop.time() < until_s + 30, "nodes 2 and 3 do not respond"
+        missing = await cluster._not_ready()  # This returns the reason.
+        assert missing, "a node with an empty directory voted for a leader"
         answered = answered or missing.startswith("no leader")
         if not answered:
             until_s = loop.time() + EMPTY_MAJORITY_S
@@ -60,6 +62,6 @@ async def _nobody_leads(cluster: LocalCluster) -> None:
             await client.deliver(b"x", to=["account-0"], deadline_s=2.0)
 
 
-async def test_a_folder_of_another_cluster(tmp_path: Path) -> None:
-    """Refused, with words that say why."""
-    note("18 another cluster's folder", f"refused: {await foreign_folder_refused(tmp_path)}")
+async def test_data_directory_of_another_cluster_is_rejected(tmp_path: Path) -> None:
+    """A node rejects another cluster's data directory with an error that gives the reason."""
+    note("data directory of another cluster", f"rejected: {await foreign_folder_refused(tmp_path)}")

@@ -1,4 +1,4 @@
-"""Row 10 of the faults: add, rebalance, move, drain and decommission under load and kill -9s."""
+"""Fault test of add, rebalance, move, drain and decommission under load and SIGKILL."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 SHARDS = 2
 JOB_DEADLINE_S = 90.0
-BEFORE = 400  # acknowledged operations that tell how fast it is without changes
+BEFORE = 400  # This many operations establish the baseline latency.
 KILL_AFTER_S, START_AFTER_S = 0.7, 1.5
 SERVES_LIMIT_S = 60.0
 
 
 def p99_ms(history: History, from_s: float, to_s: float) -> float:
-    """Of what clients saw of operations that began in this time, at no given replica."""
+    """Return the p99 latency of the unpinned operations that began in the given interval."""
     took_s = sorted(
         each.over_s - each.start_s
         for each in history.operations
@@ -41,7 +41,7 @@ def p99_ms(history: History, from_s: float, to_s: float) -> float:
 
 
 async def succeeded(operator: Operator, job: job_pb2.Job) -> None:
-    """Wait for a job to end well."""
+    """Wait for a job to finish and assert that it succeeded."""
     ended = await operator.finished(job.id, deadline_s=JOB_DEADLINE_S)
     assert ended.state == job_pb2.JOB_STATE_SUCCEEDED, ended
 
@@ -50,7 +50,7 @@ async def succeeded(operator: Operator, job: job_pb2.Job) -> None:
 async def killed_meanwhile(
     cluster: LocalCluster, load: Load, victims: itertools.cycle[int]
 ) -> AsyncIterator[None]:
-    """Soon after the block began, a node dies by kill -9 and starts again; all serve at its end."""
+    """Kill and restart a node shortly after the block begins, and wait for readiness at its end."""
 
     async def kill() -> None:
         await asyncio.sleep(KILL_AFTER_S)
@@ -67,7 +67,7 @@ async def killed_meanwhile(
 
 
 async def test_changes_under_load_and_kills(tmp_path: Path) -> None:
-    """Every change ends well although a node dies in the middle of it; nothing is lost or stale."""
+    """Every membership change succeeds despite a node kill, with no lost write or stale read."""
     async with LocalCluster(tmp_path / "cluster", LocalOptions(nodes=3, shards=SHARDS)) as cluster:
         await cluster.wait_ready()
         async with (
@@ -77,7 +77,7 @@ async def test_changes_under_load_and_kills(tmp_path: Path) -> None:
             began_s = time.monotonic()
             await load.more(BEFORE)
             changes_s = time.monotonic()
-            # Neither the one that joins, drains or leaves: those are killed by other rows.
+            # Other scenarios kill the nodes that join, drain or leave.
             victims = itertools.cycle(Random(10).sample([2, 3], 2))
             joined = await cluster.grow()
             await cluster.wait_ready()
@@ -100,7 +100,7 @@ async def test_changes_under_load_and_kills(tmp_path: Path) -> None:
             before = p99_ms(load.history, began_s, changes_s)
             during = p99_ms(load.history, changes_s, ended_s)
             remark = f"p99 before {before:.0f} ms, during {during:.0f} ms ({during / before:.1f}x)"
-            await judge("10 add, rebalance, move, drain, decommission", cluster, load, remark)
+            await judge("add, rebalance, move, drain, decommission", cluster, load, remark)
             told = await operator.newest_map()
             assert await operator.jobs(open_only=True) == []
             for shard in (told.meta, *told.shards):

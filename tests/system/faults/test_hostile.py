@@ -1,5 +1,6 @@
-"""Row 14: malformed, oversized, unauthenticated calls and peer messages at every port of real
-processes. `make hostile` sends 100,000; HOSTILE says how many else.
+"""Tests that send malformed, oversized and unauthenticated input to a local cluster's ports.
+
+`make hostile` sends 100,000 calls and peer messages, or the number given in HOSTILE.
 """
 
 from __future__ import annotations
@@ -30,28 +31,28 @@ pytestmark = [pytest.mark.timeout(0), pytest.mark.slow]
 
 CALLS_DEFAULT = 5_000
 ACCOUNTS = tuple(f"hostile-{number}" for number in range(4))
-# A storm of a fifth comes first: caches, channels and what mail it leaves have been paid for then.
+# A fifth of the calls run first as a warm-up, so that caches and channels do not count as growth.
 WARM_SHARE = 5
-# What the rest may add to a process. Its stores take up to 64 MiB of memtables and cache blocks.
+# The allowed growth per process after the warm-up includes 64 MiB of memtables and block cache.
 GROWTH_MAX_MIB = 192.0
 
 
 def resident_mib(pid: int) -> float:
-    """Memory of a process."""
+    """Return the resident memory of a process in MiB."""
     for line in Path(f"/proc/{pid}/status").read_text("ascii").splitlines():
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) / 1024
-    raise AssertionError(f"{pid} is gone")
+    raise AssertionError(f"process {pid} has exited")
 
 
 def metrics_ports(folder: Path) -> list[str]:
-    """Of every process."""
+    """Return the metrics address of every process."""
     files = [*folder.glob("n*/node.toml"), folder / "router" / "router.toml"]
     return [str(tomllib.loads(file.read_text("utf-8"))["metrics_address"]) for file in files]
 
 
 def targets(cluster: LocalCluster) -> Targets:
-    """Every port of a cluster."""
+    """Return the gRPC and HTTP addresses of the local cluster as fuzzing targets."""
     nodes = {node.name: node.address for node in cluster.map.nodes}
     assert cluster.certs_folder is not None
     return Targets(
@@ -64,8 +65,9 @@ def targets(cluster: LocalCluster) -> Targets:
 
 
 async def test_hostile_input_at_every_port(cluster: LocalCluster) -> None:
-    """No process ends, grows or logs a bug; everybody is answered clearly; and afterwards mail is
-    served and replicas are equal.
+    """Invalid input gets clear errors, and no process exits, leaks memory or logs a bug.
+
+    Afterwards, the cluster serves messages and all replicas agree.
     """
     calls = int(os.environ.get("MAILRAFT_HOSTILE_CALLS", str(CALLS_DEFAULT)))
     pids = {child.name: child.pid for child in cluster.children()}
@@ -90,13 +92,13 @@ async def test_hostile_input_at_every_port(cluster: LocalCluster) -> None:
     assert {name for name in pids if after[name] - before[name] > GROWTH_MAX_MIB} == set()
     await calm(cluster)
     grown = max(after[name] - before[name] for name in pids)
-    note("14 hostile input", f"{tally.sent.total():,} calls, memory +{grown:.0f} MiB at most")
+    note("hostile input", f"{tally.sent.total():,} calls, memory +{grown:.0f} MiB at most")
 
 
-async def test_memory_under_what_is_never_finished(tmp_path: Path) -> None:
-    """Connections that say nothing, thousands of calls with half a request, and as many large
-    requests at once as one caller can send: no process grows by more than it may, and others are
-    served meanwhile.
+async def test_incomplete_and_large_requests_use_bounded_memory(tmp_path: Path) -> None:
+    """Idle connections, partial requests and concurrent large requests use bounded memory.
+
+    Other clients are still served.
     """
     async with LocalCluster(tmp_path / "one", LocalOptions(nodes=1, shards=2)) as cluster:
         await cluster.wait_ready()
@@ -118,7 +120,7 @@ async def test_memory_under_what_is_never_finished(tmp_path: Path) -> None:
 
 
 async def silent(_: LocalCluster, address: str) -> str:
-    """Connections without a word."""
+    """Open many connections that send nothing, and return a summary."""
     host, port = split_address(address)
     held = [await asyncio.open_connection(host, port) for _ in range(500)]
     await asyncio.sleep(1.0)
@@ -128,7 +130,7 @@ async def silent(_: LocalCluster, address: str) -> str:
 
 
 async def halves(cluster: LocalCluster, address: str) -> str:
-    """Calls with the beginning of a message of 4 MiB."""
+    """Start many calls that send only the beginning of a 4 MiB message, and return a summary."""
     assert cluster.certs_folder is not None
     session = hostile_ports.tls(cluster.certs_folder, "greedy")
     said = hostile_ports.half_sent(DELIVER, 500, limits.RPC_MAX_BYTES, 100)
@@ -147,7 +149,7 @@ async def halves(cluster: LocalCluster, address: str) -> str:
 
 
 async def large(cluster: LocalCluster, address: str) -> str:
-    """Messages of nearly 4 MiB, that are no good, all at once."""
+    """Send many invalid messages of nearly 4 MiB concurrently, and return a summary."""
     assert cluster.certs_folder is not None
     shown = Credentials(cluster.certs_folder, "greedy")
     request = b"\xff" * (limits.RPC_MAX_BYTES - 1)
@@ -161,7 +163,7 @@ async def large(cluster: LocalCluster, address: str) -> str:
 
 
 async def calm(cluster: LocalCluster) -> None:
-    """Mail is served, and every shard has the same state at each of its replicas."""
+    """Assert that the cluster serves messages and that the replicas of every shard agree."""
     raw = b"Subject: after the storm\r\n\r\n"
     async with cluster.client() as client:
         await client.create_account("calm")

@@ -1,4 +1,4 @@
-"""Row 8: a disk that fails to sync, hangs in a sync, or fails to read, under a leader."""
+"""Fault tests in which a leader's disk fails a sync, hangs in a sync or fails a read."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ HANGS_S = 12.0
 
 
 def armed_cluster(folder: Path, monkeypatch: pytest.MonkeyPatch, later: str) -> LocalCluster:
-    """Three nodes whose disks fail so once they are armed."""
+    """Return a cluster whose nodes activate the failpoints in `later` when they are armed."""
 
     class FailingChild(ArmedChild):
         pass
@@ -39,14 +39,14 @@ def armed_cluster(folder: Path, monkeypatch: pytest.MonkeyPatch, later: str) -> 
 async def failing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> AsyncIterator[LocalCluster]:
-    """Ready; `later` is the parameter."""
+    """Yield a ready cluster whose failpoint specification is the fixture parameter."""
     async with armed_cluster(tmp_path, monkeypatch, request.param) as running:
         await running.wait_ready()
         yield running
 
 
 async def arm_leader(cluster: LocalCluster) -> ArmedChild:
-    """The disk of the node that leads shard 1 fails from now on."""
+    """Activate the disk failpoint on the leader of shard 1 and return its process."""
     node = await cluster.leader_of(1)
     child = next(each for each in cluster.children() if each.name == f"n{node}")
     assert isinstance(child, ArmedChild)
@@ -55,7 +55,9 @@ async def arm_leader(cluster: LocalCluster) -> ArmedChild:
 
 
 async def moves(cluster: LocalCluster, child: ArmedChild) -> float:
-    """Seconds until every shard is led by another node, as the others say."""
+    """Wait until the other nodes report that they lead every shard, and return the elapsed
+    seconds.
+    """
     began_s, node = time.monotonic(), int(child.name[1:])
     others = [each for each in cluster.nodes if each != node]
     while True:
@@ -67,18 +69,19 @@ async def moves(cluster: LocalCluster, child: ArmedChild) -> float:
 
 
 async def ends(child: ArmedChild) -> None:
-    """By itself, with an error."""
+    """Wait until the process exits, and assert that its status indicates a failure."""
     began_s = time.monotonic()
     while child.running:
-        assert time.monotonic() - began_s < ENDS_S, f"{child.name} goes on after an I/O error"
+        assert time.monotonic() - began_s < ENDS_S, f"{child.name} keeps running after an I/O error"
         await asyncio.sleep(0.05)
     assert child.exit_status == ExitCode.FAILED
 
 
 @pytest.mark.parametrize("failing", ["disk.sync=error"], indirect=True)
 async def test_a_sync_that_fails(failing: LocalCluster) -> None:
-    """The node ends: what is on its disk is not known, and no later sync can prove it (fsyncgate).
-    Others lead within 3 s; it comes back with what it has, and nothing acknowledged is lost.
+    """A node exits after a failed sync, because no later sync proves durability (fsyncgate).
+
+    Other nodes take over, the node restarts with its data, and no acknowledged write is lost.
     """
     async with Load(failing, seed=81) as load:
         await load.more(300)
@@ -93,15 +96,13 @@ async def test_a_sync_that_fails(failing: LocalCluster) -> None:
         assert quarantine.kept(failing.data_folder(int(child.name[1:]))) is None
         await load.more(300)
         await judge(
-            "8 sync fails on a leader", failing, load, f"led elsewhere after {moved_s:.1f} s"
+            "sync fails on a leader", failing, load, f"leadership moved after {moved_s:.1f} s"
         )
 
 
 @pytest.mark.parametrize("failing", [f"disk.sync=sleep:{HANGS_S}@1"], indirect=True)
 async def test_a_sync_that_hangs(failing: LocalCluster) -> None:
-    """Others lead within 3 s. The node acknowledges nothing of what hangs, and follows again once
-    its disk answers.
-    """
+    """Other nodes take over while a leader's sync hangs, and the node serves again afterwards."""
     async with Load(failing, seed=82) as load:
         await load.more(300)
         with load.history.fault():
@@ -111,21 +112,21 @@ async def test_a_sync_that_hangs(failing: LocalCluster) -> None:
             await load.more(400)
             while time.monotonic() < hung_s + HANGS_S - 1.0:
                 leaders = await failing.leaders()
-                assert int(child.name[1:]) not in leaders.values(), "it leads while it hangs"
+                assert int(child.name[1:]) not in leaders.values(), (
+                    "the node leads while its disk hangs"
+                )
                 await asyncio.sleep(0.1)
             assert child.running
             await serves(failing, int(child.name[1:]), HANGS_S + SERVES_S)
         await load.more(300)
         await judge(
-            "8 sync hangs on a leader", failing, load, f"led elsewhere after {moved_s:.1f} s"
+            "sync hangs on a leader", failing, load, f"leadership moved after {moved_s:.1f} s"
         )
 
 
 @pytest.mark.parametrize("failing", ["disk.read=error@1"], indirect=True)
 async def test_a_read_that_fails(failing: LocalCluster) -> None:
-    """What cannot be read is damaged: the node ends, others lead within 3 s, and at its next start
-    it is filled again from them.
-    """
+    """A read error counts as corruption, so the node exits and is rebuilt from its peers."""
     async with Load(failing, seed=83) as load:
         await load.more(300)
         with load.history.fault():
@@ -141,5 +142,5 @@ async def test_a_read_that_fails(failing: LocalCluster) -> None:
                 await asyncio.sleep(0.1)
             repaired_s = time.monotonic() - began_s
         await load.more(300)
-        remark = f"led elsewhere after {moved_s:.1f} s, repaired after {repaired_s:.1f} s"
-        await judge("8 read fails on a leader", failing, load, remark)
+        remark = f"leadership moved after {moved_s:.1f} s, repaired after {repaired_s:.1f} s"
+        await judge("read fails on a leader", failing, load, remark)

@@ -1,4 +1,4 @@
-"""Rows 1, 3 and 5: processes that die, restart and freeze."""
+"""Fault tests in which node processes are killed, restarted and frozen."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from mailraft.node.engine.store import Store
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 
 DEAD_S = 1.5
-# What counts under load on two cores, Python's own start included, before a run fails.
+# This generous limit covers Python's startup on a loaded machine with two cores.
 SERVES_LIMIT_S = 30.0
 
 
 async def test_kill_each_node_in_turn(cluster: LocalCluster) -> None:
-    """Kill -9 of one node after the other: nothing lost, each serves again soon."""
+    """SIGKILL of each node in sequence loses no write, and each node serves again."""
     served_s: list[float] = []
     async with Load(cluster, seed=1) as load:
         await load.more(300)
@@ -39,17 +39,17 @@ async def test_kill_each_node_in_turn(cluster: LocalCluster) -> None:
                 served_s.append(await serves(cluster, node, SERVES_LIMIT_S))
             await load.more(200)
         remark = f"serves again after {max(served_s):.1f} s"
-        await judge("1 kill -9 of each node", cluster, load, remark)
+        await judge("kill -9 of each node", cluster, load, remark)
     assert max(served_s) <= SERVES_AGAIN_S, served_s
 
 
 def on_hit(point: str) -> int:
-    """Not at once where every entry passes."""
+    """Return the hit at which to kill, which is later for failpoints that every entry passes."""
     return 30 if point.startswith(("send.", "journal.", "apply.")) else 1
 
 
 async def test_kill_at_failpoints(armed: LocalCluster) -> None:
-    """A node that dies at each named point, while it catches up and takes part: nothing lost."""
+    """No write is lost when a node is killed at each failpoint while it catches up or serves."""
     missed: list[str] = []
     served_s: list[float] = []
     async with Load(armed, seed=2) as load:
@@ -61,7 +61,7 @@ async def test_kill_at_failpoints(armed: LocalCluster) -> None:
             with load.history.fault():
                 armed.kill(node)
                 if point.startswith("snapshot."):
-                    await load.more(500)  # more than the logs keep
+                    await load.more(500)  # This exceeds the log retention.
                 child.failpoints = f"{point}=kill@{on_hit(point)}"
                 armed.start(node)
                 if not await _dies(child, 30.0):
@@ -72,7 +72,7 @@ async def test_kill_at_failpoints(armed: LocalCluster) -> None:
                 served_s.append(await serves(armed, node, SERVES_LIMIT_S))
         hit = len(failpoints.NAMES) - len(missed)
         remark = f"{hit} of {len(failpoints.NAMES)} points; serves again <= {max(served_s):.1f} s"
-        await judge("1 kill -9 at failpoints", armed, load, remark)
+        await judge("kill -9 at failpoints", armed, load, remark)
     assert not missed, f"never reached: {missed}"
 
 
@@ -90,7 +90,7 @@ ROUNDS = 6
 
 
 async def test_all_nodes_restarted_together(cluster: LocalCluster) -> None:
-    """All nodes killed at once, many times: same digests, terms never fall, nothing lost."""
+    """Repeatedly killing all nodes loses no write, lowers no term and leaves equal digests."""
     terms: dict[int, int] = {}
     async with Load(cluster, seed=3) as load:
         await load.more(300)
@@ -102,16 +102,16 @@ async def test_all_nodes_restarted_together(cluster: LocalCluster) -> None:
                 await cluster.wait_ready()
                 await load.more(30)
             for shard, hint in (await cluster.hints()).items():  # tidy: a plain dict
-                assert hint.term >= terms.get(shard, 0), f"the term of shard {shard} fell"
+                assert hint.term >= terms.get(shard, 0), f"the term of shard {shard} decreased"
                 terms[shard] = hint.term
             await load.more(150)
         remark = f"{ROUNDS} rounds, highest term {max(terms.values())}"  # tidy: a plain dict
-        await judge("3 all nodes restarted", cluster, load, remark)
+        await judge("all nodes restarted", cluster, load, remark)
     await _check_digests(cluster)
 
 
 async def _check_digests(cluster: LocalCluster) -> None:
-    """Kill an idle cluster and compare what its nodes applied, in their stores."""
+    """Kill the idle cluster and assert that all stores have the same applied state."""
     await asyncio.sleep(2.0)
     cluster.kill_all_nodes()
     applied: dict[int, set[tuple[int, int, bytes]]] = {}
@@ -132,7 +132,7 @@ FROZEN_S = 5.0
 
 @contextmanager
 def frozen(pid: int) -> Iterator[None]:
-    """SIGSTOP, and SIGCONT whatever happens."""
+    """Suspend a process with SIGSTOP for the duration of the block."""
     os.kill(pid, signal.SIGSTOP)
     try:
         yield
@@ -141,7 +141,7 @@ def frozen(pid: int) -> Iterator[None]:
 
 
 async def test_a_frozen_leader(cluster: LocalCluster) -> None:
-    """SIGSTOP of a leader for 5 s, then on: no linearizable read is stale, also not at itself."""
+    """No linearizable read is stale when a leader is frozen for 5 s, even at that leader."""
     async with Load(cluster, seed=5) as load:
         await load.more(300)
         for _ in range(2):
@@ -154,5 +154,5 @@ async def test_a_frozen_leader(cluster: LocalCluster) -> None:
             await load.more(150)
         reads = [each for each in load.history.overlapping() if each.linearizable]
         pinned = sum(bool(each.replica) for each in reads)
-        remark = f"twice; {len(reads)} linearizable reads meanwhile, {pinned} at a given replica"
-        await judge("5 SIGSTOP of a leader, 5 s", cluster, load, remark)
+        remark = f"twice; {len(reads)} linearizable reads during the fault, {pinned} pinned"
+        await judge("SIGSTOP of a leader, 5 s", cluster, load, remark)

@@ -1,4 +1,4 @@
-"""Moves of replicas under load, with processes that die: nothing lost, nothing left behind."""
+"""Replica moves under load and process kills lose no write and leave no orphaned replica."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 SHARDS = 2
 JOB_DEADLINE_S = 120.0
 SERVES_LIMIT_S = 60.0
-# After a move was begun: as the learner is added, as it catches up, as it is promoted, later.
+# These delays after the start of a move aim at adding, catching up and promoting the learner.
 MOMENTS_S = (0.1, 0.6, 1.2, 2.0, 3.0)
 REPLACE_AFTER_S = 5
 
 
 @pytest.fixture
 async def four(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Four nodes, so that there is always one to move to."""
+    """Yield a cluster of four nodes, so that every shard has a node to move to."""
     options = LocalOptions(nodes=4, shards=SHARDS)
     async with LocalCluster(tmp_path / "cluster", options) as running:
         await running.wait_ready()
@@ -37,24 +37,24 @@ async def four(tmp_path: Path) -> AsyncIterator[LocalCluster]:
 
 
 def operating(cluster: LocalCluster) -> Operator:
-    """Patient with a meta group that has no leader."""
+    """Return an operator client whose deadline outlasts a meta group election."""
     return Operator(cluster.router_address, cluster.credentials(), deadline_s=60.0)
 
 
 def holders(shard: cluster_pb2.Shard) -> list[int]:
-    """The nodes with a replica of a shard."""
+    """Return the IDs of the nodes that hold a replica of the shard."""
     return [each.node_id for each in shard.replicas]
 
 
 async def until(holds: Callable[[], Awaitable[bool]], deadline_s: float = JOB_DEADLINE_S) -> None:
-    """Wait for something to be so."""
+    """Poll until the condition holds."""
     async with asyncio.timeout(deadline_s):
         while not await holds():  # noqa: ASYNC110 - what other processes do sets no event here
             await asyncio.sleep(0.2)
 
 
 async def controller_of(cluster: LocalCluster) -> int:
-    """The node that leads the meta group: only that answers."""
+    """Return the meta group leader, which is the only node that serves the settings."""
     while True:
         for node in cluster.nodes:
             address, credentials = cluster.address_of(node), cluster.credentials()
@@ -65,28 +65,31 @@ async def controller_of(cluster: LocalCluster) -> int:
 
 
 async def leads(cluster: LocalCluster, node: int) -> bool:
-    """Whether a node leads any shard."""
+    """Return whether the node leads any shard."""
     return node in (await cluster.leaders()).values()
 
 
 async def holds_nothing(operator: Operator, node: int) -> bool:
-    """Whether a node has no replica, by the map."""
+    """Return whether the cluster map assigns no replica to the node."""
     told = await operator.newest_map()
     return not any(node in holders(each) for each in (told.meta, *told.shards))
 
 
 async def idle(operator: Operator) -> bool:
-    """Whether no job is open."""
+    """Return whether the cluster has no open job."""
     return not await operator.jobs(open_only=True)
 
 
 async def ended_well(cluster: LocalCluster, node: int) -> bool:
-    """Whether a node's process ended by itself."""
+    """Return whether the node's process has exited on its own."""
     return f"n{node}" not in {child.name for child in cluster.children()}
 
 
 async def nothing_left_over(cluster: LocalCluster, operator: Operator) -> None:
-    """Three voters a shard and no learner; on disk what the map says. Stops the nodes."""
+    """Assert that each shard has three voters, then stop the nodes and check their stores.
+
+    Each store must contain exactly the replicas that the cluster map assigns to it.
+    """
     assert await operator.jobs(open_only=True) == []
     told = await operator.newest_map()
     for shard in told.shards:
@@ -110,9 +113,7 @@ async def nothing_left_over(cluster: LocalCluster, operator: Operator) -> None:
 
 
 async def test_kill_the_controller_in_a_move(four: LocalCluster) -> None:
-    """Kill -9 of the node that leads the meta group, at several moments: each move ends where it
-    was to go, and leaves no replica over.
-    """
+    """A move completes without orphaned replicas whenever the meta group leader is killed."""
     async with operating(four) as operator, Load(four, seed=21, workers=8) as load:
         await load.more(50)
         for moment_s in MOMENTS_S:
@@ -132,12 +133,12 @@ async def test_kill_the_controller_in_a_move(four: LocalCluster) -> None:
             assert target in holders(shard)
             assert source not in holders(shard)
             await four.wait_ready(SERVES_LIMIT_S)
-        await judge("10 kill -9 of the controller in a move", four, load, void_below=False)
+        await judge("kill -9 of the controller in a move", four, load, void_below=False)
         await nothing_left_over(four, operator)
 
 
-async def test_a_drained_node_leads_nothing_and_nobody_notices(tmp_path: Path) -> None:
-    """Drain, then undrain, under load: no call fails, and its share of leaders comes back."""
+async def test_drain_and_undrain_fail_no_calls(tmp_path: Path) -> None:
+    """No call fails during drain and undrain, and the node leads shards again afterwards."""
     options = LocalOptions(nodes=3, shards=6)
     async with LocalCluster(tmp_path / "cluster", options) as three:
         await three.wait_ready()
@@ -152,14 +153,15 @@ async def test_a_drained_node_leads_nothing_and_nobody_notices(tmp_path: Path) -
                 await load.more(700)
                 await operator.undrain(node)
                 await until(lambda: leads(three, node))
-            await judge("10 drain and undrain", three, load)
+            await judge("drain and undrain", three, load)
             failed = [each for each in load.history.operations if each.error and not each.replica]
             assert not failed, failed[:3]
 
 
 async def test_a_dead_node_is_replaced_and_a_removed_one_stays_out(four: LocalCluster) -> None:
-    """After replace_after_ms others have its replicas. When it is removed and started again, its
-    peers refuse it and it ends by itself.
+    """A dead node's replicas move to other nodes after replace_after_ms.
+
+    If the node is removed and then restarted, its peers reject it and it exits.
     """
     async with operating(four) as operator, Load(four, seed=23, workers=8) as load:
         await load.more(50)

@@ -1,4 +1,4 @@
-"""Row 12: ten times as many callers as a cluster can serve."""
+"""Fault test with ten times as many callers as the cluster admits."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from mailraft.wire.credentials import open_channel
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 ACCOUNTS = tuple(f"account-{number}" for number in range(8))
-# What the router admits; as many callers keep it busy and are never refused.
+# The router admits this many calls, so this many callers saturate it without being rejected.
 CALLS_MAX = 48
 TIMES = 10
 WARM_S, MEASURED_S = 3.0, 10.0
@@ -35,7 +35,7 @@ _DELIVER = METHODS["/mailraft.v1.MessageService/DeliverMessages"]
 
 
 class Small(LocalCluster):
-    """A cluster behind a router that admits few calls."""
+    """A cluster whose router admits only a few concurrent calls."""
 
     def _make_router(self) -> Child:
         child = super()._make_router()
@@ -46,7 +46,7 @@ class Small(LocalCluster):
 
 @pytest.fixture
 async def small(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Three nodes and the router."""
+    """Yield a ready cluster of three nodes and a router with a low admission limit."""
     async with Small(tmp_path / "cluster", LocalOptions(shards=4)) as running:
         await running.wait_ready()
         yield running
@@ -54,7 +54,7 @@ async def small(tmp_path: Path) -> AsyncIterator[LocalCluster]:
 
 @dataclass
 class Callers:
-    """Each delivers without pause, each call by itself, and comes back when it is told to."""
+    """Callers that send unbatched deliveries continuously and honor the retry-after hint."""
 
     deliver: Any
     begun: count[int] = field(default_factory=count)
@@ -90,7 +90,7 @@ class Callers:
                 self.slowest_s = max(self.slowest_s, time.monotonic() - began_s)
 
     async def measured(self, callers: int) -> float:
-        """Deliveries a second, once so many callers have been at it for a while."""
+        """Run this many callers and return the deliveries per second after a warm-up."""
         tasks = [asyncio.create_task(self.call()) for _ in range(callers)]
         await asyncio.sleep(WARM_S)
         self.done, self.refused, self.slowest_s = 0, 0, 0.0
@@ -104,7 +104,7 @@ class Callers:
 
 
 def resident_mib(cluster: LocalCluster) -> float:
-    """Memory of all processes of the cluster."""
+    """Return the total resident memory of the cluster's processes in MiB."""
     total = 0.0
     for child in cluster.children():
         for line in Path(f"/proc/{child.pid}/status").read_text("ascii").splitlines():
@@ -114,8 +114,9 @@ def resident_mib(cluster: LocalCluster) -> float:
 
 
 async def test_ten_times_as_many_callers(small: LocalCluster) -> None:
-    """What is served stays at 80% of the peak or more, the rest is told when to come back, and no
-    process grows.
+    """Under overload, goodput stays at 80% of the peak or more and memory stays bounded.
+
+    Rejected calls get a retry-after hint.
     """
     async with small.client() as client:
         for account in ACCOUNTS:
@@ -127,7 +128,7 @@ async def test_ten_times_as_many_callers(small: LocalCluster) -> None:
             response_deserializer=_DELIVER.response.FromString,
         )
         callers = Callers(deliver)
-        # Before and after, since this machine has other things to do as well.
+        # The peak is measured before and after, because other load on the machine varies.
         peaks = [await callers.measured(CALLS_MAX)]
         assert not callers.refused
         before_mib = resident_mib(small)
@@ -137,14 +138,14 @@ async def test_ten_times_as_many_callers(small: LocalCluster) -> None:
         peaks.append(await callers.measured(CALLS_MAX))
         peak = sum(peaks) / len(peaks)
     remark = (
-        f"peak {peak:.0f}/s, at {TIMES} times the callers {goodput:.0f}/s ({goodput / peak:.0%}), "
-        f"{refused / MEASURED_S:.0f}/s refused, slowest {slowest_s:.2f} s, "
-        f"{grown_mib:+.0f} MiB"
+        f"peak {peak:.0f}/s, at {TIMES} times the callers {goodput:.0f}/s "
+        f"({goodput / peak:.0%}), {refused / MEASURED_S:.0f}/s rejected, slowest "
+        f"{slowest_s:.2f} s, {grown_mib:+.0f} MiB"
     )
     counts = (done + refused, done, done, 0, 0, "-", remark)
-    ROWS.append(("12 ten times the callers", *map(str, counts)))
+    ROWS.append(("ten times the callers", *map(str, counts)))
     assert not callers.other, callers.other[:3]
     assert done >= 1_000, "void"
-    assert refused > 100, "void: nobody was refused"
+    assert refused > 100, "inconclusive: too few calls were rejected"
     assert goodput >= GOODPUT_MIN * peak, remark
     assert grown_mib < GROWTH_MAX_MIB, remark

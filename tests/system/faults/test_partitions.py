@@ -1,4 +1,4 @@
-"""Rows 4 and 6: nodes that do not hear each other, or hear each other late."""
+"""Fault tests with network partitions and delays between nodes."""
 
 from __future__ import annotations
 
@@ -17,26 +17,29 @@ MAJORITY_WRITES_S = 2.0
 
 
 def directions(how: str, leader: int, others: list[int]) -> set[Direction]:
-    """Who hears nothing of whom. The leader is that of shard 1: each node leads some shard."""
+    """Return the directions to cut for a partition type, relative to the leader of shard 1."""
     match how:
         case "halves":
             return both_ways(others[:1], [leader, *others[1:]])
-        case "leader alone":
+        case "isolated leader":
             return both_ways([leader], others)
-        case "leader not heard":
+        case "leader cannot send":
             return {(leader, other) for other in others}
-        case "leader deaf":
+        case "leader cannot receive":
             return {(other, leader) for other in others}
         case _:
             return both_ways([leader], others[:1])
 
 
-HOW = ("halves", "leader alone", "leader not heard", "leader deaf", "bridge")
+HOW = ("halves", "isolated leader", "leader cannot send", "leader cannot receive", "bridge")
 
 
 @pytest.mark.parametrize("how", HOW)
 async def test_partition(proxied: ProxiedCluster, how: str) -> None:
-    """Twice for 6 s: linearizable, nothing lost, the majority goes on soon. Clients reach all."""
+    """During two partitions, the majority keeps accepting writes and the history is linearizable.
+
+    Clients can reach every node throughout.
+    """
     async with Load(proxied, seed=40 + HOW.index(how)) as load:
         await load.more(200)
         for _ in range(2):
@@ -49,8 +52,8 @@ async def test_partition(proxied: ProxiedCluster, how: str) -> None:
                 await proxied.network.heal()
             await load.more(200)
         _, after_s = load.history.longest_silence()
-        remark = f"twice {CUT_S:.0f} s; silent from {after_s:+.1f} s on"
-        row = await judge(f"4 partition: {how}", proxied, load, remark)
+        remark = f"twice {CUT_S:.0f} s; outage began at {after_s:+.1f} s"
+        row = await judge(f"partition: {how}", proxied, load, remark)
     assert row.silence_s <= MAJORITY_WRITES_S, row
 
 
@@ -59,9 +62,7 @@ ROUNDS = 8
 
 
 async def test_delays_and_cuts(proxied: ProxiedCluster) -> None:
-    """Everything between nodes late by up to 0.3 s while links are cut and come back at random:
-    linearizable, each request once.
-    """
+    """Random link cuts and delays of up to 0.3 s cause no stale read, loss or duplicate."""
     chance = Random(6)
     every = sorted(both_ways(proxied.nodes, proxied.nodes))
     async with Load(proxied, seed=6) as load:
@@ -75,4 +76,4 @@ async def test_delays_and_cuts(proxied: ProxiedCluster) -> None:
                 await asyncio.sleep(chance.uniform(0.3, 2.0))
             proxied.network.delay(0.0)
         await load.more(400)
-        await judge("6 delays and cuts", proxied, load, f"{ROUNDS} rounds")
+        await judge("delays and cuts", proxied, load, f"{ROUNDS} rounds")

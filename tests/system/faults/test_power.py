@@ -1,4 +1,4 @@
-"""Row 2: the power goes. Nodes under strace are killed and lose whatever they had not synced."""
+"""Power failure tests in which traced nodes are killed and lose all unsynced data."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ ROUNDS = ((1,), (2, 3), (1, 2, 3), (3,), (1, 2), (1, 2, 3))
 
 @pytest.fixture
 async def traced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
-    """Three nodes under strace, ready; skips the test where they cannot be."""
+    """Yield a ready cluster of three nodes under strace. Skip if tracing is impossible."""
     why = why_no_trace()
     if why:
-        note("2 power loss", f"skipped: {why}")
+        note("power loss", f"skipped: {why}")
         pytest.skip(why)
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", TracedChild)
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as running:
@@ -34,7 +34,7 @@ async def traced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 
 def power_cut(cluster: LocalCluster, nodes: Iterable[int]) -> Dropped:
-    """Of these nodes at the same time. They are down then."""
+    """Kill the given nodes simultaneously and discard their unsynced data."""
     children = [each for each in cluster.children() if each.name in {f"n{node}" for node in nodes}]
     for child in children:
         child.kill_soon()
@@ -47,7 +47,9 @@ def power_cut(cluster: LocalCluster, nodes: Iterable[int]) -> Dropped:
 
 
 async def test_power_loss(traced: LocalCluster) -> None:
-    """Of one node, a majority and all, under load: nothing acknowledged is lost."""
+    """No acknowledged write is lost when one node, a majority or all nodes lose power under
+    load.
+    """
     dropped = Dropped()
     async with Load(traced, seed=20) as load:
         await load.more(300)
@@ -59,15 +61,13 @@ async def test_power_loss(traced: LocalCluster) -> None:
                 await traced.wait_ready()
                 await load.more(50)
             await load.more(100)
-        remark = f"of 1, 2 and 3 nodes; not synced and gone: {dropped.bytes:,} bytes"
-        await judge("2 power loss", traced, load, remark)
-    assert dropped.bytes > 0, "nothing was cut"
+        remark = f"of 1, 2 and 3 nodes; unsynced bytes discarded: {dropped.bytes:,}"
+        await judge("power loss", traced, load, remark)
+    assert dropped.bytes > 0, "inconclusive: no unsynced data was discarded"
 
 
 async def test_power_loss_of_nodes_that_do_not_sync(traced: LocalCluster) -> None:
-    """The same cut shows it: with flushes that only say that they synced, acknowledged mail is
-    lost.
-    """
+    """The simulation detects lost writes when the nodes only pretend to sync."""
     async with Load(traced, seed=21) as load:
         await load.more(100)
         power_cut(traced, traced.nodes)
@@ -88,5 +88,5 @@ async def test_power_loss_of_nodes_that_do_not_sync(traced: LocalCluster) -> Non
         await traced.wait_ready()
         final = await load.final()
     lost = sum(each.what is Broken.LOST for each in check(load.history, final))
-    note("2 power loss, nothing synced", f"the check bites: {lost} acknowledged lost")
+    note("power loss without syncs", f"detected as expected: {lost} acknowledged writes lost")
     assert lost

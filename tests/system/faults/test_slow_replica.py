@@ -1,4 +1,4 @@
-"""Row 16: a replica that is slow, and not dead."""
+"""Fault tests with a replica that is slow but alive."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 ACCOUNT = "alice"
 READERS, WRITERS = 8, 4
 HEALTHY_S, SLOW_S = 6.0, 10.0
-# Of each 0.3 s the slow node has 0.1: short of an election, and a hundred times a read's time.
+# A pause is too short to cause an election, but about a hundred times as long as a read.
 STOPPED_S, RUNNING_S = 0.2, 0.1
 READ_P99_MAX_S = 0.15
 SHARE_MAX = 0.15
-# Of every flush: a healthy one takes a few milliseconds.
+# FLUSH_S is added to every flush, which normally takes a few milliseconds.
 FLUSH_S, SEEN_S = 0.4, 20.0
 
 
 class SlowDiskChild(ArmedChild):
-    """Each of its flushes takes longer once it is armed."""
+    """A child process whose log flushes are delayed once it is armed."""
 
     later = f"journal.before_sync=sleep:{FLUSH_S}"
     entries_max = CompactionLimits().entries_max
@@ -43,7 +43,7 @@ class SlowDiskChild(ArmedChild):
 
 @pytest.fixture
 async def one_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
-    """Three nodes, of which one leads."""
+    """Yield a ready cluster with three nodes and a single shard."""
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SlowDiskChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=1)) as running:
         await running.wait_ready()
@@ -52,7 +52,7 @@ async def one_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
 
 @asynccontextmanager
 async def slowed(pid: int) -> AsyncIterator[None]:
-    """A process that is stopped two thirds of the time."""
+    """Suspend a process for two thirds of the time while the block runs."""
 
     async def stop_and_go() -> None:
         while True:
@@ -71,7 +71,7 @@ async def slowed(pid: int) -> AsyncIterator[None]:
 
 
 class Watched:
-    """Reads and writes without pause, how long they took and who answered."""
+    """A continuous workload that records its latencies and which node served each read."""
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
@@ -98,7 +98,7 @@ class Watched:
 
 
 async def known_everywhere(cluster: LocalCluster, client: AsyncClient) -> None:
-    """A follower may not know yet that the account was created, and a LOCAL read asks nobody."""
+    """Wait until every replica knows the account, because a LOCAL read does not wait for that."""
     for replica in cluster.map.shards[0].replicas:
         await client.list_messages(
             ACCOUNT, consistency=Consistency.SESSION, replica=replica.replica_id
@@ -106,12 +106,12 @@ async def known_everywhere(cluster: LocalCluster, client: AsyncClient) -> None:
 
 
 def p99_s(times_s: list[float]) -> float:
-    """Of at least a hundred times."""
+    """Return the 99th percentile of at least a hundred samples."""
     return statistics.quantiles(times_s, n=100)[98]
 
 
-async def test_a_slow_follower_slows_nobody(one_shard: LocalCluster) -> None:
-    """Reads that any replica may serve go elsewhere, writes wait for the other two."""
+async def test_reads_avoid_a_slow_follower(one_shard: LocalCluster) -> None:
+    """Reads that any replica can serve avoid a slow follower, and writes continue without it."""
     leader = await one_shard.leader_of(1)
     slow = next(node for node in one_shard.nodes if node != leader)
     term = (await one_shard.hints())[1].term
@@ -138,21 +138,21 @@ async def test_a_slow_follower_slows_nobody(one_shard: LocalCluster) -> None:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
     remark = (
-        f"reads p99 {healthy_s * 1000:.0f} -> {reads_p99_s * 1000:.0f} ms, "
-        f"writes p99 {healthy_writes_s * 1000:.0f} -> {writes_p99_s * 1000:.0f} ms, "
-        f"the slow one served {share:.0%} of reads"
+        f"reads p99 {healthy_s * 1000:.0f} -> {reads_p99_s * 1000:.0f} ms, writes p99 "
+        f"{healthy_writes_s * 1000:.0f} -> {writes_p99_s * 1000:.0f} ms, the slow node "
+        f"served {share:.0%} of reads"
     )
     counts = (reads + writes, reads + writes, reads + writes, 0, 0, "-", remark)
-    ROWS.append(("16 slow follower", *map(str, counts)))
-    assert (await one_shard.hints())[1].term == term, f"an election; {remark}"
-    assert len(healthy) == 3, f"not spread: {healthy}"
+    ROWS.append(("slow follower", *map(str, counts)))
+    assert (await one_shard.hints())[1].term == term, f"an election took place; {remark}"
+    assert len(healthy) == 3, f"reads were not spread over all nodes: {healthy}"
     assert reads >= 1_000, "void"
     assert reads_p99_s < max(READ_P99_MAX_S, 2 * healthy_s), remark
     assert share < SHARE_MAX, remark
 
 
 async def alarmed(operator: Operator, alarm: str) -> float:
-    """Seconds until it stands in the cluster's status."""
+    """Wait until the cluster status shows the alarm, and return the elapsed seconds."""
     began_s = time.monotonic()
     async with asyncio.timeout(SEEN_S):
         while True:
@@ -164,8 +164,10 @@ async def alarmed(operator: Operator, alarm: str) -> float:
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-async def test_a_slow_disk_slows_nobody_and_is_seen(one_shard: LocalCluster, role: str) -> None:
-    """Two of three are a majority without it, also when it is the leader's; status names it."""
+async def test_slow_disk_raises_an_alarm_and_does_not_delay_writes(
+    one_shard: LocalCluster, role: str
+) -> None:
+    """Writes do not wait for one slow disk, even the leader's, and the status names that node."""
     leader = await one_shard.leader_of(1)
     slow = next(node for node in one_shard.nodes if (node == leader) == (role == "leader"))
     async with (
@@ -194,12 +196,12 @@ async def test_a_slow_disk_slows_nobody_and_is_seen(one_shard: LocalCluster, rol
         await asyncio.gather(*tasks, return_exceptions=True)
         leads = await one_shard.leader_of(1)
     remark = (
-        f"reads p99 {healthy_s * 1000:.0f} -> {reads_p99_s * 1000:.0f} ms, "
-        f"writes p99 {healthy_writes_s * 1000:.0f} -> {writes_p99_s * 1000:.0f} ms, "
-        f"seen in status after {seen_s:.1f} s, {'it' if leads == slow else 'another'} leads"
+        f"reads p99 {healthy_s * 1000:.0f} -> {reads_p99_s * 1000:.0f} ms, writes p99 "
+        f"{healthy_writes_s * 1000:.0f} -> {writes_p99_s * 1000:.0f} ms, alarm after "
+        f"{seen_s:.1f} s, {'the slow' if leads == slow else 'another'} node leads"
     )
     counts = (reads + writes, reads + writes, reads + writes, 0, 0, "-", remark)
-    ROWS.append((f"16 slow disk of the {role}", *map(str, counts)))
+    ROWS.append((f"slow disk of the {role}", *map(str, counts)))
     assert reads >= 1_000, "void"
     assert reads_p99_s < max(READ_P99_MAX_S, 2 * healthy_s), remark
     assert writes_p99_s < max(READ_P99_MAX_S, 2 * healthy_writes_s), remark

@@ -1,4 +1,4 @@
-"""Row 13: a router whose map is old, and routers that are restarted under their callers."""
+"""Fault tests with a stale cluster map and with router restarts under load."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ MOVE_DEADLINE_S = 90.0
 
 @pytest.fixture
 async def four(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Four nodes, so that there is one to move to."""
+    """Yield a cluster of four nodes, so that every shard has a node to move to."""
     async with LocalCluster(tmp_path / "cluster", LocalOptions(nodes=4, shards=2)) as running:
         await running.wait_ready()
         yield running
 
 
-async def test_a_map_of_before_a_move(four: LocalCluster) -> None:
-    """Whoever routes by it gets every call through, each with one more hop at most."""
+async def test_stale_map_costs_at_most_one_extra_hop(four: LocalCluster) -> None:
+    """Every call routed with a map from before a move succeeds with at most one extra hop."""
     async with four.client() as client:
         for account in ACCOUNTS:
             await client.create_account(account)
@@ -68,14 +68,14 @@ async def test_a_map_of_before_a_move(four: LocalCluster) -> None:
                 stale += dispatcher.nodes.balancer.stale_routes
             finally:
                 await dispatcher.close()
-    remark = f"{calls} calls by the old map, {stale} told so, at most {hops_max} more hops"
-    ROWS.append(("13 stale map", str(calls), str(calls), "-", "0", "0", "-", remark))
-    assert stale, "void: the old map was right"
+    remark = f"{calls} calls with the old map, {stale} stale routes, at most {hops_max} extra hops"
+    ROWS.append(("stale map", str(calls), str(calls), "-", "0", "0", "-", remark))
+    assert stale, "inconclusive: no route was stale"
     assert hops_max <= 1, remark
 
 
 async def test_all_routers_restarted(cluster: LocalCluster) -> None:
-    """Clients that know routers only: every call is answered, and what was written is there."""
+    """Clients that use only the router survive its restarts without a failed or lost write."""
     stop, acknowledged = asyncio.Event(), dict.fromkeys(ACCOUNTS, 0)
 
     async def work(client: AsyncClient, account: str) -> None:
@@ -100,7 +100,7 @@ async def test_all_routers_restarted(cluster: LocalCluster) -> None:
             before, began_s = sum(acknowledged.values()), time.monotonic()
             await cluster.restart_router()
             while sum(acknowledged.values()) < before + 50:
-                assert time.monotonic() - began_s < 60, "nothing goes on"
+                assert time.monotonic() - began_s < 60, "deliveries did not resume"
                 await asyncio.sleep(0.05)
             overlapping += sum(acknowledged.values()) - before
             silence_s = max(silence_s, time.monotonic() - began_s)
@@ -109,11 +109,11 @@ async def test_all_routers_restarted(cluster: LocalCluster) -> None:
             assert time.monotonic() < until_s, "void"
             await asyncio.sleep(0.1)
         stop.set()
-        await asyncio.gather(*tasks)  # raises what any call has failed with
+        await asyncio.gather(*tasks)  # This raises the error of any failed call.
         for account in ACCOUNTS:
             page = await client.list_messages(account, page_size=1)
             assert page.total_messages == acknowledged[account], account
     total = sum(acknowledged.values())
     counts = (2 * total, total, overlapping, 0, 0, f"{silence_s:.2f}", f"{RESTARTS} times")
-    ROWS.append(("13 routers restarted", *map(str, counts)))
+    ROWS.append(("routers restarted", *map(str, counts)))
     assert overlapping >= 100, "void"

@@ -1,4 +1,4 @@
-"""Nodes under strace, whose power can be cut."""
+"""Node processes that run under strace, so that a power failure can be simulated."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from mailraft.cluster.ops.local.child import Child
 
 CLI = "mailraft.cluster.cli"
 UNSYNCED = Path(__file__).with_name("unsynced.py")
-# strace of a process that was killed writes down the rest.
+# strace needs time to finish its transcript after the process is killed.
 TRACE_ENDS_S = 20.0
 
 
 def why_no_trace() -> str:
-    """Why processes cannot be traced here; empty: they can."""
+    """Return why processes cannot be traced here, or an empty string if they can."""
     if shutil.which("strace") is None:
         return "strace is not installed"
     tried = subprocess.run(
@@ -34,7 +34,10 @@ def why_no_trace() -> str:
 
 
 class TracedChild(Child):
-    """As LocalCluster starts it. unsynced: it syncs nothing, from its next start on."""
+    """A child process that runs under strace.
+
+    Setting `unsynced` disables syncs at its next start.
+    """
 
     def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
         super().__init__(name, arguments, log_path)
@@ -54,7 +57,7 @@ class TracedChild(Child):
         self._folder.mkdir(mode=0o700, exist_ok=True)
         self._disk = PowerCut(self._folder)
         self._transcript = self.log_path.with_name(f"{self.name}.{self._starts}.strace")
-        # -D: strace beside it, so that the process we kill is the node. -s 0: no bytes.
+        # With -D, the direct child is the node and not strace. `-s 0` omits the written data.
         trace = ("strace", "-D", "-f", "-y", "-s", "0", "--seccomp-bpf", "-e", f"trace={CALLS}")
         node = self._plain
         if self.unsynced:
@@ -63,12 +66,12 @@ class TracedChild(Child):
         super().start()
 
     def cut_power(self) -> Dropped:
-        """Of a node that was killed: its folder as the disk has it."""
+        """Discard the unsynced data of this node, which must already have been killed."""
         assert self._disk is not None
         last = re.compile(rf"^{self.pid} +\+\+\+ killed by SIGKILL", re.MULTILINE)
         until_s = time.monotonic() + TRACE_ENDS_S
         while not last.search(text := self._transcript.read_text("utf-8", "backslashreplace")):
-            assert time.monotonic() < until_s, f"{self._transcript} has no end"
+            assert time.monotonic() < until_s, f"{self._transcript} is incomplete"
             time.sleep(0.05)
         self._disk.follow(text.splitlines())
         return self._disk.cut()

@@ -1,4 +1,4 @@
-"""A node whose flushes only say that they synced: what row 2 has to catch.
+"""Starts a node that only pretends to sync, which the power failure test must detect.
 
 python unsynced.py mailraft.cluster.cli node --config ...
 """
@@ -16,7 +16,10 @@ def _flush(self: RocksBackend) -> int:  # noqa: ARG001  # as the method that it 
 
 
 def main() -> None:
-    """Be the module. Its watermark does not move either: it would tell."""
+    """Run the given module without syncs.
+
+    The watermark stays fixed, or it would reveal the loss.
+    """
     RocksBackend.flush = _flush  # type: ignore[method-assign]
     module = sys.argv[1]
     sys.argv = sys.argv[1:]

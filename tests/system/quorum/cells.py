@@ -1,4 +1,4 @@
-"""Cells of the consistency menu: the levels as arguments of calls, and what each call must show."""
+"""Call arguments for each write and read consistency level, and assertions on the responses."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from mailraft.v1 import admin_pb2, common_pb2
 SHARD = 1
 ALICE = "alice"
 MAIL = b"Subject: hello\r\n\r\nHello\r\n"
-DEADLINE_S = 5.0  # of a call that is to succeed
+DEADLINE_S = 5.0  # This applies to calls that should succeed.
 REFUSED_WITHIN_S = 2.0
 LED_WITHIN_S = 10.0
 BOUND_MS = 3_000
 
 STRONGER: tuple[Any, ...] = (
     {"ack": Ack.REPLICAS, "replicas": 3},
-    {"ack": Ack.EACH_ZONE},  # each node is a zone of its own
+    {"ack": Ack.EACH_ZONE},  # Each node is its own zone.
     {"ack": Ack.ALL},
 )
 QUORUM: tuple[Any, ...] = ({"ack": Ack.QUORUM}, {"ack": Ack.REPLICAS, "replicas": 2})
@@ -47,7 +47,7 @@ NO_COMMIT = (*NO_QUORUM, errors.CommitUnknownError)
 
 @asynccontextmanager
 async def connected(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
-    """A client, with an account that has a message; ACCEPTED is allowed."""
+    """Enable ACCEPTED writes and yield a client whose account contains one message."""
     async with Operator(cluster.router_address, cluster.credentials()) as operator:
         wanted = admin_pb2.Settings(allow_accepted=True)
         await operator.change_settings(wanted, ["allow_accepted"])
@@ -58,7 +58,7 @@ async def connected(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
 
 
 async def _until_accepted(mail: AsyncClient) -> None:
-    """The setting has reached the leader."""
+    """Retry an ACCEPTED write until the setting that allows it has reached the leader."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             try:
@@ -70,7 +70,7 @@ async def _until_accepted(mail: AsyncClient) -> None:
 
 
 def only_at(cluster: LocalCluster, node: int) -> AsyncClient:
-    """A client that knows one node and no other."""
+    """Return a client that connects only to the given node."""
     return AsyncClient(
         cluster.address_of(node),
         certs=cluster.certs_folder,
@@ -80,12 +80,14 @@ def only_at(cluster: LocalCluster, node: int) -> AsyncClient:
 
 
 async def write(mail: AsyncClient, **args: Any) -> RecipientReceipt:
-    """One delivery."""
+    """Deliver one message and return its receipt."""
     return (await mail.deliver(MAIL, to=[ALICE], **args)).recipients[0]
 
 
 async def committed(mail: AsyncClient, args: Any) -> common_pb2.Served:
-    """One delivery that meets its level."""
+    """Deliver one message and assert that it is committed at the requested acknowledgement
+    level.
+    """
     served = (await write(mail, **args)).served
     assert (served.ack_asked, served.ack_met) == (args["ack"], args["ack"])
     assert (served.level_met, served.committed) == (common_pb2.LEVEL_MET_YES, True)
@@ -93,7 +95,7 @@ async def committed(mail: AsyncClient, args: Any) -> common_pb2.Served:
 
 
 async def until_met(mail: AsyncClient, args: Any) -> None:
-    """The leader hears all of them again."""
+    """Retry a delivery until enough replicas are reachable to meet its acknowledgement level."""
     async with asyncio.timeout(10):
         while True:
             try:
@@ -105,21 +107,21 @@ async def until_met(mail: AsyncClient, args: Any) -> None:
 
 
 async def read(mail: AsyncClient, args: Any) -> common_pb2.Served:
-    """One page, and how it was served."""
+    """Read one page, assert that its consistency level was met, and return how it was served."""
     served = (await mail.list_messages(ALICE, "INBOX", page_size=1, **args)).served
     assert served.consistency_asked == served.consistency_met == args["consistency"]
     return served
 
 
 async def count(mail: AsyncClient, args: Any) -> int:
-    """How many messages such a read shows."""
+    """Return the number of messages that a read with these arguments sees."""
     return (await mail.list_messages(ALICE, "INBOX", page_size=1, **args)).total_messages
 
 
 async def refused(
     call: Awaitable[object], *reasons: type[errors.MailraftError]
 ) -> errors.MailraftError:
-    """For one of these reasons, and before the deadline of the call."""
+    """Assert that the call fails with one of the given error types, and return the error."""
     began_s = time.monotonic()
     with pytest.raises(reasons) as error:
         await call
@@ -128,17 +130,17 @@ async def refused(
 
 
 def short(args: Any) -> Any:
-    """With the deadline of a call that is to be refused."""
+    """Add the short deadline used for calls that should be rejected."""
     return {**args, "deadline_s": REFUSED_WITHIN_S}
 
 
 def at(node: int, args: Any) -> Any:
-    """At the replica of this node and no other."""
+    """Pin a read to the replica on the given node, with a short deadline."""
     return {**short(args), "replica": replica_id(node, 1)}
 
 
 async def leader_and_others(cluster: LocalCluster) -> tuple[int, list[int]]:
-    """Who leads the shard, and who does not."""
+    """Wait for the shard to have a leader, and return the leader and the followers."""
     async with asyncio.timeout(LED_WITHIN_S):
         while (leader := await cluster.leader_of(SHARD)) is None:  # noqa: ASYNC110  # nobody tells
             await asyncio.sleep(0.05)

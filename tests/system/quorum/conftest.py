@@ -1,6 +1,4 @@
-"""Clusters of real processes with one shard, so that who leads it and who follows is known; and the
-summary of `make quorum`.
-"""
+"""Single-shard cluster fixtures, in which each node has one role, and the `make quorum` summary."""
 
 from __future__ import annotations
 
@@ -21,22 +19,22 @@ OPTIONS = LocalOptions(shards=1)
 
 @pytest.fixture(scope="session", autouse=True)
 def compiled(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Nodes start from compiled files: else a restart takes most of its time to compile."""
+    """Let nodes cache their bytecode, because compiling would otherwise dominate restart times."""
     if os.environ.pop("PYTHONDONTWRITEBYTECODE", None) is not None:
         os.environ["PYTHONPYCACHEPREFIX"] = str(tmp_path_factory.mktemp("compiled"))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """The table of all that ran under load."""
+    """Print the table of all scenarios that ran under load."""
     if ROWS:
-        terminalreporter.section("reads under faults: answered (- refused)")
+        terminalreporter.section("reads under faults: served (- rejected)")
         for line in table():
             terminalreporter.line(line)
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Three nodes and a router, ready."""
+    """Yield a ready cluster of three nodes and a router."""
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as running:
         await running.wait_ready()
         yield running
@@ -44,14 +42,14 @@ async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
 
 @pytest.fixture
 async def mail(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
-    """A client of `cluster`, with an account that has a message; ACCEPTED is allowed."""
+    """Yield a client of `cluster` whose account has one message, with ACCEPTED writes enabled."""
     async with connected(cluster) as client:
         yield client
 
 
 @pytest.fixture
 async def proxied(tmp_path: Path) -> AsyncIterator[ProxiedCluster]:
-    """Three nodes and a router, ready, with a network between the nodes that can be cut."""
+    """Yield a ready cluster whose network links between nodes can be cut."""
     async with ProxiedCluster(tmp_path / "cluster", OPTIONS) as running:
         await running.wait_ready()
         yield running

@@ -1,4 +1,4 @@
-"""Faults that could break a level, one after the other while the load goes on."""
+"""Faults that could violate a consistency level, injected in sequence under load."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ REST_S = 0.5
 
 @contextmanager
 def frozen(*pids: int) -> Iterator[None]:
-    """SIGSTOP, and SIGCONT whatever happens."""
+    """Suspend the processes with SIGSTOP for the duration of the block."""
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     try:
@@ -35,38 +35,40 @@ def frozen(*pids: int) -> Iterator[None]:
 
 
 async def leader_frozen(cluster: ProxiedCluster) -> None:
-    """And continued: it believes to lead until it hears otherwise."""
+    """Freeze and resume the leader, which then believes that it leads until it sees a newer
+    term.
+    """
     leader, _ = await leader_and_others(cluster)
     with frozen(cluster.pid_of(leader)):
         await asyncio.sleep(FAULT_S)
 
 
 async def leader_killed(cluster: ProxiedCluster) -> None:
-    """And started again."""
+    """Kill the leader and restart it."""
     leader, _ = await leader_and_others(cluster)
     await _killed(cluster, leader)
 
 
 async def follower_killed(cluster: ProxiedCluster) -> None:
-    """And started again."""
+    """Kill a follower and restart it."""
     _, others = await leader_and_others(cluster)
     await _killed(cluster, others[0])
 
 
 async def leader_cut_off(cluster: ProxiedCluster) -> None:
-    """From its peers: clients reach it."""
+    """Temporarily partition the leader from its peers, but not from clients."""
     leader, others = await leader_and_others(cluster)
     await _cut(cluster, leader, others)
 
 
 async def follower_cut_off(cluster: ProxiedCluster) -> None:
-    """From its peers: clients reach it."""
+    """Temporarily partition a follower from its peers, but not from clients."""
     leader, others = await leader_and_others(cluster)
     await _cut(cluster, others[0], [leader, others[1]])
 
 
 async def all_killed(cluster: ProxiedCluster) -> None:
-    """At once, and started again."""
+    """Kill all nodes at once and restart them."""
     cluster.kill_all_nodes()
     await asyncio.sleep(REST_S)
     for node in cluster.nodes:
@@ -93,7 +95,7 @@ async def _cut(cluster: ProxiedCluster, node: int, others: list[int]) -> None:
 async def mutated(
     mutant: str, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[ProxiedCluster]:
-    """A cluster whose nodes break a promise (tests/system/quorum/mutant_node.py)."""
+    """Yield a cluster whose nodes run a mutant from tests/system/quorum/mutant_node.py."""
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", partial(MutantChild, mutant))
     async with ProxiedCluster(folder, LocalOptions(shards=1)) as cluster:
         await cluster.wait_ready()
@@ -103,10 +105,10 @@ async def mutated(
 async def repeat(
     fault: Fault, cluster: ProxiedCluster, until: Callable[[], bool], deadline_s: float
 ) -> int:
-    """Inject a fault again and again; how often."""
+    """Inject a fault repeatedly until the condition holds, and return the number of injections."""
     end_s, times = time.monotonic() + deadline_s, 0
     while not until():
-        assert time.monotonic() < end_s, f"not reached in {deadline_s:.0f} s"
+        assert time.monotonic() < end_s, f"the condition did not hold within {deadline_s:.0f} s"
         await fault(cluster)
         times += 1
         await cluster.wait_ready()

@@ -1,4 +1,4 @@
-"""Load at every read level at once: each answer is recorded with what its level promises of it."""
+"""A workload that reads at every consistency level and records each read's guarantee."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from mailraft.node.common.interfaces import replica_id
 
 LEVELS = tuple(Consistency)
 BOUND_MS = 500
-# One worker an account each; the level with most to wait for has most. None: writes.
+# Each role has one worker per account. None is the writer, and the slowest level has extra ones.
 ROLES = (None, Consistency.LINEARIZABLE, *LEVELS, *LEVELS)
 PAGE = 3
 PAUSE_S = 0.03
 DEADLINE_S = 3.0
-# A replica that is named may be cut off, frozen or dead.
+# A pinned replica may be partitioned, frozen or dead, so pinned reads have a short deadline.
 PINNED = 0.3
 PINNED_DEADLINE_S = 0.4
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What a run showed."""
+    """The history, read counts and violations of one run."""
 
     history: History
-    answered: Counter[Consistency]  # reads that began when faults had begun
+    answered: Counter[Consistency]  # Only reads since the first fault count.
     refused: Counter[Consistency]
     violations: list[Violation]
 
 
 class LevelLoad(Load):
-    """async with LevelLoad(cluster) as load: faults; then `await load.verdict()`."""
+    """A workload that reads at every consistency level. Call `verdict` after injecting faults."""
 
     def __init__(self, cluster: LocalCluster, *, seed: int = 1) -> None:
         super().__init__(cluster, seed=seed, workers=len(ROLES) * len(ACCOUNTS))
@@ -49,16 +49,16 @@ class LevelLoad(Load):
 
     @property
     def fewest(self) -> int:
-        """Reads that were answered since the first fault, of the level with the fewest."""
+        """The lowest number of successful reads of any level since the first fault."""
         return min(self._answered[level] for level in LEVELS)
 
     def count_from_here(self) -> None:
-        """The first fault begins."""
+        """Reset the read counters. Call this just before the first fault."""
         self._answered.clear()
         self._refused.clear()
 
     async def verdict(self) -> Verdict:
-        """Stop, read everything as it is in the end, and judge every operation."""
+        """Stop the workload, read the final state and check every operation."""
         await self._cluster.wait_ready()
         await self.stop()
         violations = check(self.history, await self.final())
@@ -84,7 +84,7 @@ class LevelLoad(Load):
         if node:
             args["replica"] = replica_id(node, 1)
         if level is Consistency.QUORUM:
-            args["replicas"] = chance.randrange(3)  # 0: a majority
+            args["replicas"] = chance.randrange(3)  # 0 means a majority.
         elif level is Consistency.BOUNDED:
             args["max_staleness_ms"] = BOUND_MS
             operation.bound_s = BOUND_MS / 1000
@@ -105,7 +105,7 @@ class LevelLoad(Load):
 
 
 def refusals(history: History, level: Consistency) -> Counter[str]:
-    """Why reads of a level were not answered."""
+    """Count the failed reads of a consistency level by error type."""
     return Counter(
         each.error.partition("(")[0]
         for each in history.operations

@@ -1,4 +1,4 @@
-"""Nodes that break a promise on purpose, so that the checkers can be seen to find it.
+"""Starts a node that deliberately violates a guarantee, to show that the checkers detect it.
 
 python mutant_node.py MUTANT mailraft.cluster.cli node --config ...
 """
@@ -25,7 +25,7 @@ CLI = "mailraft.cluster.cli"
 
 
 def _served_as_local(level: common_pb2.Consistency.ValueType) -> None:
-    """Reads of this level see whatever is applied, and say that it is fresh."""
+    """Make reads of this level return the local state and report it as fresh."""
     honest = Replica.read
 
     async def read(
@@ -41,29 +41,29 @@ def _served_as_local(level: common_pb2.Consistency.ValueType) -> None:
 
 
 def linearizable_as_local() -> None:
-    """LINEARIZABLE asks no quorum."""
+    """Make LINEARIZABLE reads skip the quorum check."""
     _served_as_local(common_pb2.CONSISTENCY_LINEARIZABLE)
 
 
 def bounded_as_local() -> None:
-    """BOUNDED does not look how old the data is."""
+    """Make BOUNDED reads ignore the age of the data."""
     _served_as_local(common_pb2.CONSISTENCY_BOUNDED)
 
 
 def session_without_token() -> None:
-    """SESSION does not look at min_state."""
+    """Make SESSION reads ignore min_state."""
     module: Any = read_levels
     module._reached = lambda *_: True
 
 
 def always_complete() -> None:
-    """QUORUM calls every answer complete."""
+    """Make QUORUM reads report every response as complete."""
     module: Any = quorum_reads
     module.covers = lambda *_: True
 
 
 def levels_met_at_once() -> None:
-    """Writes above QUORUM wait for nobody."""
+    """Make writes above QUORUM succeed without waiting for the additional replicas."""
 
     async def met(*_: Any, **__: Any) -> common_pb2.LevelMet.ValueType:
         return common_pb2.LEVEL_MET_YES
@@ -74,14 +74,14 @@ def levels_met_at_once() -> None:
 
 
 def search_by_mailbox() -> None:
-    """A search over all mailboxes places a message by its lowest mailbox, which changes."""
+    """Make a search of all mailboxes order each message by its lowest mailbox, which can change."""
     module: Any = search
     honest = module._walk_for
     module._walk_for = lambda query, position: honest(replace(query, by_number=False), position)
 
 
 def usage_as_it_is_stored() -> None:
-    """An account's usage counts what is still to be cleared of a deleted mailbox."""
+    """Make an account's usage include the messages of a deleted mailbox that await cleanup."""
 
     async def stored(_: object, replica: Replica, account_id: str, __: object) -> Any:
         return queries.account(replica.view, account_id)
@@ -91,7 +91,7 @@ def usage_as_it_is_stored() -> None:
 
 
 def undelete_what_is_cleared() -> None:
-    """What is still to be cleared of a deleted mailbox cannot be undeleted."""
+    """Make undelete miss the messages of a deleted mailbox that await cleanup."""
 
     async def nothing(*_: object) -> bool:
         return False
@@ -116,7 +116,7 @@ MUTANTS: Mapping[str, Callable[[], None]] = {
 
 
 class MutantChild(Child):
-    """As LocalCluster starts it, with one promise broken."""
+    """A child process that runs with the named mutant applied."""
 
     def __init__(self, mutant: str, name: str, arguments: Sequence[str], log_path: Path) -> None:
         super().__init__(name, arguments, log_path)
@@ -125,7 +125,7 @@ class MutantChild(Child):
 
 
 def main() -> None:
-    """Break the promise, then be the module."""
+    """Apply the mutant and run the given module as `__main__`."""
     mutant, module = sys.argv[1:3]
     MUTANTS[mutant]()
     sys.argv = [module, *sys.argv[3:]]

@@ -1,4 +1,4 @@
-"""The summary of `make quorum`: how many reads each level answered under which fault."""
+"""The summary of `make quorum`, which counts the reads served per consistency level and fault."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _totals = dict.fromkeys(LEVELS, 0)
 
 
 def note(fault: str, verdict: Verdict) -> None:
-    """A run: of each level the reads that were answered, and how many were refused."""
+    """Add a summary row with the served and rejected reads of each consistency level."""
     writes = sum(
         each.acknowledged for each in verdict.history.operations if each.kind is Kind.DELIVER
     )
@@ -22,7 +22,7 @@ def note(fault: str, verdict: Verdict) -> None:
 
 
 def table() -> list[str]:
-    """The rows so far, in columns, and the totals of what was answered."""
+    """Return the summary rows and the totals of served reads as aligned lines of text."""
     totals = ("all", "", *(str(_totals[level]) for level in LEVELS), "")
     lines = [HEADER, *ROWS, totals]
     widths = [max(len(line[column]) for line in lines) for column in range(len(HEADER))]

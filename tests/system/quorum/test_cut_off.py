@@ -1,4 +1,4 @@
-"""Cells where a node has clients and no peers, or does not hear its leader: partitions, lagging."""
+"""Tests of the consistency levels when a node is partitioned from its peers or its leader."""
 
 from __future__ import annotations
 
@@ -49,18 +49,18 @@ TIGHT: Any = {"consistency": Consistency.BOUNDED, "max_staleness_ms": TIGHT_MS}
 
 @pytest.fixture
 async def mail(proxied: ProxiedCluster) -> AsyncIterator[AsyncClient]:
-    """A client of `proxied`, with an account that has a message; ACCEPTED is allowed."""
+    """Yield a client of `proxied` whose account has one message, with ACCEPTED writes enabled."""
     async with connected(proxied) as client:
         yield client
 
 
 async def not_met(mail: AsyncClient, args: Any) -> None:
-    """Committed or not, the level is not said to be met."""
+    """Assert that a write does not report its level as met, whether or not it is committed."""
     await refused(write(mail, **short(args)), errors.QuorumUnavailableError, LevelNotMetError)
 
 
 async def caught_up(mail: AsyncClient, node: int) -> None:
-    """The replica of this node serves reads that promise everything."""
+    """Wait until the node's replica serves linearizable reads."""
     newest = await count(mail, LINEARIZABLE)
     async with asyncio.timeout(10):
         while True:
@@ -73,13 +73,14 @@ async def caught_up(mail: AsyncClient, node: int) -> None:
 
 
 async def test_a_leader_that_is_cut_off(proxied: ProxiedCluster, mail: AsyncClient) -> None:
-    """On its side what needs a quorum is refused, and the rest tells how old it is; on the other
-    side everything goes on that can do without one replica.
+    """A partitioned leader rejects requests that need a quorum and reports the age of other reads.
+
+    The majority side serves every level that does not need all three replicas.
     """
     leader, others = await leader_and_others(proxied)
     seen = (await mail.list_messages(ALICE, "INBOX", **at(leader, BOUNDED))).state
     async with only_at(proxied, leader) as isolated:
-        await isolated.list_messages(ALICE, "INBOX", **LOCAL)  # it is connected
+        await isolated.list_messages(ALICE, "INBOX", **LOCAL)  # Connect before the partition.
         await proxied.network.cut(both_ways([leader], others))
         cut_s = time.monotonic()
         for args in QUORUM:
@@ -112,17 +113,18 @@ async def test_a_leader_that_is_cut_off(proxied: ProxiedCluster, mail: AsyncClie
 
 
 async def test_an_accepted_write_that_is_lost(proxied: ProxiedCluster, mail: AsyncClient) -> None:
-    """Accepted by a leader that had lost its quorum: gone, and WaitCommitted tells. Once it has
-    noticed, it accepts nothing more.
+    """WaitCommitted reports the loss of a write accepted by a leader that had lost its quorum.
+
+    Once the leader notices the loss of its quorum, it accepts no more writes.
     """
     leader, others = await leader_and_others(proxied)
     async with only_at(proxied, leader) as isolated:
-        await isolated.list_messages(ALICE, "INBOX", **LOCAL)  # it is connected
+        await isolated.list_messages(ALICE, "INBOX", **LOCAL)  # Connect before the partition.
         before = await count(mail, LINEARIZABLE)
         await proxied.network.cut(both_ways([leader], others))
         receipt = await isolated.deliver(MAIL, to=[ALICE], **ACCEPTED)
         assert not receipt.recipients[0].served.committed
-        await refused(write(isolated, ack=QUORUM[0]["ack"]), *NO_COMMIT)  # it has noticed
+        await refused(write(isolated, ack=QUORUM[0]["ack"]), *NO_COMMIT)  # The leader steps down.
         await refused(write(isolated, **ACCEPTED), *NO_COMMIT)
         await committed(mail, QUORUM[0])
         await proxied.network.heal()
@@ -131,8 +133,9 @@ async def test_an_accepted_write_that_is_lost(proxied: ProxiedCluster, mail: Asy
 
 
 async def test_a_follower_that_lags(proxied: ProxiedCluster, mail: AsyncClient) -> None:
-    """It hears the other follower, not the leader: it shows no level what that may not see, and
-    says why; a QUORUM read finds out that the other is further.
+    """A follower partitioned only from the leader rejects reads whose level it cannot meet.
+
+    A QUORUM read detects that the other follower is ahead.
     """
     leader, (lagging, other) = await leader_and_others(proxied)
     await caught_up(mail, lagging)
@@ -165,11 +168,13 @@ async def test_a_follower_that_lags(proxied: ProxiedCluster, mail: AsyncClient) 
 async def test_bounded_while_a_follower_is_cut_off(
     proxied: ProxiedCluster, mail: AsyncClient
 ) -> None:
-    """BOUNDED(500 ms) there: nothing older is ever shown, it is refused once that cannot be known,
-    and goes on when the network does. The rest of the shard writes all the time.
+    """A partitioned follower never serves a BOUNDED read that is more than 500 ms stale.
+
+    It rejects reads once it cannot guarantee the bound and serves them again after the partition
+    heals. Writes continue throughout.
     """
     leader, (cut_off, other) = await leader_and_others(proxied)
-    acknowledged: list[tuple[float, int]] = []  # when, how many messages there were then
+    acknowledged: list[tuple[float, int]] = []  # Each item is a time and a message count.
 
     async def keep_writing() -> None:
         while True:
@@ -192,7 +197,7 @@ async def test_bounded_while_a_follower_is_cut_off(
             assert page.served.age_ms <= TIGHT_MS
             due_s = began_s - TIGHT_MS / 1000
             due = max((total for at_s, total in acknowledged if at_s < due_s), default=0)
-            assert page.total_messages >= before + due, "older than its bound"
+            assert page.total_messages >= before + due, "the read exceeded its staleness bound"
 
     writing = asyncio.create_task(keep_writing())
     try:
@@ -202,7 +207,7 @@ async def test_bounded_while_a_follower_is_cut_off(
         await proxied.network.cut(both_ways([cut_off], [leader, other]))
         cut_s = time.monotonic()
         await read_for(4.0)
-        assert max(answered) < cut_s + TIGHT_MS / 1000 + 0.1, "it cannot know that any more"
+        assert max(answered) < cut_s + TIGHT_MS / 1000 + 0.1, "served beyond the staleness bound"
         assert refusals[0] - cut_s < REFUSED_WITHIN_S + TIGHT_MS / 1000 + 0.5
         await proxied.network.heal()
         await caught_up(mail, cut_off)
