@@ -1,9 +1,12 @@
-"""A cluster of real stores whose replication is simple: one entry at a time goes to the nodes that
-are reached, and is committed and acknowledged once a majority of the voters has it.
+"""A simulated cluster of real stores with simplified replication.
 
-It keeps Raft's rules (a leader has all that was committed, a tail that nobody else had may be
-replaced, who has forgotten what it promised neither votes nor counts) without its messages and
-clocks; tests/sim tests those. What a member missed comes by log, or by snapshot.
+One entry at a time is copied to the reachable nodes. It is committed and acknowledged once a
+majority of the voters has it.
+
+The simulation follows Raft's rules without its messages and timers, which the rest of tests/sim
+covers: a leader has all committed entries, an uncommitted log tail may be replaced, and a rejoining
+replica neither votes nor counts towards a majority. A lagging member catches up from the log or
+from a snapshot.
 """
 
 from __future__ import annotations
@@ -38,11 +41,11 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.slots import SLOTS
 
-ALL = 1 << 40  # bytes: no limit
+ALL = 1 << 40  # a byte limit that is never reached
 
 
 class Cluster:
-    """One shard on `size` nodes. Implements Shards of the services, as its leader's node."""
+    """One shard on `size` nodes. It implements the services' Shards interface as the leader."""
 
     node_name = "n1"
     meta = None
@@ -58,7 +61,11 @@ class Cluster:
         proposed: Callable[[int, int], None] = lambda *_: None,
         applied: Callable[[Node, Entry], None] = lambda *_: None,
     ) -> None:
-        """Told of each command: its index and term, and later the entry that a leader applies."""
+        """Start the nodes and elect a leader.
+
+        `proposed` is called with the index and term of each command, and `applied` with each entry
+        that a leader applies.
+        """
         self.id, self.clock, self.chance = name, clock, chance
         self._folder = folder
         self._told_proposed, self._told_applied = proposed, applied
@@ -66,7 +73,7 @@ class Cluster:
         self.leader: Node | None = None
         self.configuration = Configuration(1, tuple(replica_id(n, 1) for n in range(1, size + 1)))
         self.nodes: dict[int, Node] = {}
-        self.unreached: set[int] = set()  # members that get nothing for now
+        self.unreached: set[int] = set()  # members that are currently unreachable
         for number in range(1, size + 1):
             self._add(number)
         self.cluster = View(self.nodes[1])
@@ -75,18 +82,18 @@ class Cluster:
     # ---- members
 
     def members(self) -> list[Node]:
-        """Of the configuration, as far as their nodes are not lost."""
+        """Return the nodes of the current configuration that have not been permanently lost."""
         numbers = [node_of(each) for each in self.configuration.voters]
         return [self.nodes[number] for number in numbers if number in self.nodes]
 
     @property
     def serves(self) -> bool:
-        """Whether there is a leader that reaches a majority."""
+        """Whether the shard has a leader that can reach a majority."""
         able = [each for each in self.members() if self._takes_part(each)]
         return self.leader is not None and self._is_majority(able)
 
     def elect(self) -> bool:
-        """Whether there is a leader now: one whose log is as long as those of a majority."""
+        """Elect a node whose log is at least as up to date as a majority's; return success."""
         self.leader = None
         able = [each for each in self.members() if self._takes_part(each)]
         if not self._is_majority(able):
@@ -104,14 +111,14 @@ class Cluster:
         return True
 
     def settle_down(self) -> None:
-        """Everybody who is reached hears what is committed."""
+        """Replicate the committed entries to every reachable member."""
         if self.leader is not None:
             for each in self.members():
                 if each is not self.leader and self._takes_part(each):
                     self.feed(each)
 
     def feed(self, node: Node, upto: int = 0) -> None:
-        """Send a member what it misses; upto: and no more than that."""
+        """Send a member its missing entries, up to the index `upto` if that is nonzero."""
         leader = self.leader
         assert leader is not None
         node.follow(leader.replica.leadership.term, leader)
@@ -131,7 +138,10 @@ class Cluster:
         node.apply(min(leader.commit, node.store.log_range(GROUP)[1]))
 
     def refill(self, node: Node, share: float) -> None:
-        """Send a member that forgot a part of what it misses, or all: then it knows again."""
+        """Send a rejoining member the fraction `share` of its missing entries.
+
+        The member becomes a voter again once it has caught up.
+        """
         assert self.leader is not None
         last = self.leader.commit
         at = node.applied
@@ -141,7 +151,7 @@ class Cluster:
             node.store.flush()
 
     def lose(self, nodes: Iterable[Node]) -> None:
-        """They are gone for good, with their disks."""
+        """Destroy the nodes permanently, together with their disks."""
         for each in nodes:
             each.crash()
             del self.nodes[each.number]
@@ -150,7 +160,7 @@ class Cluster:
                 self.leader = None
 
     def forced(self, node: Node) -> None:
-        """A group of one elects itself, and the map says so."""
+        """Adopt the configuration of a forced replica, update the cluster map and elect it."""
         stored = node.store.load(GROUP)
         known = stored.configurations[-1][1] if stored.configurations else None
         self.configuration = known or stored.base.configuration
@@ -158,7 +168,7 @@ class Cluster:
         self.elect()
 
     def grow(self, count: int) -> None:
-        """New nodes with a replica each, filled, in one step instead of one by one."""
+        """Add `count` nodes with up-to-date replicas in a single configuration change."""
         assert self.leader is not None
         numbers = range(max(self.nodes) + 10, max(self.nodes) + 10 + count)
         new = [replica_id(number, 1) for number in numbers]
@@ -173,7 +183,7 @@ class Cluster:
         self._append(EntryKind.CONFIGURATION, payload)
 
     def compact(self) -> None:
-        """Every member drops from its log what it has applied."""
+        """Remove the applied entries from every member's log."""
         for each in self.members():
             if each.serves:
                 index, term, _ = each.store.applied(GROUP)
@@ -193,7 +203,7 @@ class Cluster:
     # ---- the log
 
     def take(self, node: Node) -> None:
-        """A replica has something to propose, or to ask for."""
+        """Process the pending proposals and read requests of a node's replica."""
         replica = node.replica
         while (entry := replica.next_entry()) is not None:
             index, term = self._append(entry.kind, entry.payload, entry.bodies, entry.token)
@@ -232,7 +242,7 @@ class Cluster:
         if node is self.leader:
             self._told_applied(node, entry)
 
-    # ---- as Shards
+    # ---- the Shards interface --------------------------------------------------------------------
 
     def replica_for_account(self, _account_id: str) -> Replica:
         if self.leader is None:
@@ -256,13 +266,13 @@ class Cluster:
         return self.clock.now_ms
 
     def settle(self, command: command_pb2.Command) -> None:
-        """The cluster's settings say nothing."""
+        """Leave the command unchanged, because no cluster settings apply in the simulation."""
 
     def admit(self, replica: Replica, command: command_pb2.Command) -> None:
-        """There is room."""
+        """Admit every command, because the simulated disks never fill up."""
 
     def map(self) -> cluster_pb2.ClusterMap:
-        """As the meta group would keep it."""
+        """Return the cluster map that the meta group would maintain."""
         found = cluster_pb2.ClusterMap(
             cluster_id=self.id,
             epoch=self.epoch,
@@ -283,7 +293,7 @@ class Cluster:
 
 
 def _send_snapshot(leader: Node, node: Node) -> None:
-    """All at once: packs on their way, and what breaks off, are of tests/sim."""
+    """Transfer a snapshot atomically. The rest of tests/sim covers interrupted transfers."""
     source = leader.store.snapshot(GROUP)
     packs = list(source.packs())
     assert source.totals is not None

@@ -1,8 +1,8 @@
-"""Folders of nodes whose RocksDB is a sorted dict in memory.
+"""Node data directories in which an in-memory sorted dict replaces RocksDB.
 
-A store opens two hundred times as fast. What is left out: RocksDB itself; the engine's own tests
-hold both backends to the same promises. A file in the place of the database names its rows, so that
-it can be moved aside, copied and found again as a database can.
+This makes opening a store much faster. RocksDB itself is not exercised here, but the engine's tests
+check both backends against the same contract. A small file in place of the database identifies the
+rows, so the database can be quarantined, copied and reopened like a real one.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _rows: dict[str, MemoryBackend] = {}
 
 
 class FolderBackend(MemoryBackend):
-    """In place of RocksBackend: finds what was flushed there before."""
+    """A replacement for RocksBackend that reopens the rows last flushed at the same path."""
 
     def __init__(self, path: Path, _options: object = None, *, read_only: bool = False) -> None:
         super().__init__()
@@ -53,7 +53,7 @@ class FolderBackend(MemoryBackend):
 
 
 async def _read(database: Path, *which: str) -> AsyncGenerator[tuple[int, bytes], None]:
-    """As Copies reads a store that was set aside, but in this process."""
+    """Read a quarantined store as the repair code does, but without starting a subprocess."""
     frames: list[tuple[int, bytes]] = []
     kept = KeptStore(database)
 
@@ -70,7 +70,7 @@ async def _read(database: Path, *which: str) -> AsyncGenerator[tuple[int, bytes]
 
 @contextmanager
 def in_memory() -> Iterator[Path]:
-    """A folder for all of a history; stores that are opened while the block runs lie in memory."""
+    """Yield a temporary directory for one history; stores opened meanwhile are held in memory."""
     parent = MEMORY if MEMORY.is_dir() else None
     _rows.clear()
     with (

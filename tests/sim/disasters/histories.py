@@ -1,4 +1,4 @@
-"""Plans of random histories, all drawn from one seed, and how one is run."""
+"""Generate the plan of a random history from a seed, and run it."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from tests.sim.disasters.folders import in_memory
 from tests.sim.disasters.history import Counts, Fault, History, Kind
 from tests.sim.disasters.product import without_pauses
 
-# Between two events.
+# The ranges for the number of client steps between two events, and of events per history.
 CLIENT_STEPS = (1, 5)
 EVENTS = (4, 8)
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What happens, and where its own chances begin."""
+    """A planned step: its name and the seed for its own random choices."""
 
     name: str
     draw: int
@@ -33,7 +33,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a history went. fault None: every promise was kept."""
+    """The result of a history. `fault` is None if no guarantee was violated."""
 
     plan: Plan
     counts: Counts
@@ -42,15 +42,15 @@ class Outcome:
 
 
 def draw_plan(seed: int, *only: str) -> Plan:
-    """Few kinds of events, in any order and more than once, so that two or three of them meet.
+    """Generate a plan that repeats a few kinds of events in random order, so that they interact.
 
-    only: these kinds, the first of them first, for who looks for something.
+    If `only` is given, the plan uses those kinds of events and starts with the first of them.
     """
     chance = Random(seed)
     kinds = list(only) or chance.sample(sorted(steps.EVENTS), chance.choice((2, 3, 3, 4)))
     if not only and chance.random() < 0.3:
-        kinds.append("lost majority")  # where most of it begins
-    # Without a backup a restore is none, and with one more can go wrong.
+        kinds.append("lost majority")  # most failures start with a lost majority
+    # Most histories start with a backup, because restores need one and it exposes more failures.
     first = only[0] if only else chance.choice(("backup", "archive", "archive", ""))
     names = [name for name, (_, weight) in steps.CLIENTS.items() for _ in range(weight)]
     found: list[str] = []
@@ -64,7 +64,7 @@ def draw_plan(seed: int, *only: str) -> Plan:
 
 
 def run(plan: Plan) -> Outcome:
-    """Never raises for a broken promise: that is in the outcome."""
+    """Run a plan. A violated guarantee is returned in the outcome and is never raised."""
     with in_memory() as folder, without_pauses():
         history = History(folder, plan.seed)
         with history.clock.everywhere():
@@ -87,7 +87,7 @@ async def _run(it: History, plan: Plan) -> None:
         if chance.random() < 0.7:
             await it.poll()
     chance = Random(plan.seed)
-    it.tell("and in the end")
+    it.tell("the final checks begin")
     await steps.comes_back(it, chance)
     await it.end()
     await it.judge()

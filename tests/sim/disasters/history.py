@@ -1,7 +1,7 @@
-"""One random history: a cluster, its backups, and a model that knows what has to be where.
+"""One random history: a cluster, its backups, and a model of the expected account contents.
 
-The model is told of every entry that a leader applies. What a client asked for has to change the
-account in just that way; what a restore writes is judged once it has ended.
+The model is notified of every entry that a leader applies. A client's call must change the account
+exactly as requested. The writes of a restore are checked after the restore has finished.
 """
 
 from __future__ import annotations
@@ -41,28 +41,28 @@ from mailraft.node.common.interfaces import Entry, EntryKind, node_of
 from mailraft.wire import errors
 
 ACCOUNTS = ("alice", "bob")
-# How a picture changes, given the shard's clock.
+# The expected change to an account's contents, given the shard clock.
 Change = Callable[[Picture, int], Picture]
 
 
 class Kind(enum.StrEnum):
-    """What can be wrong."""
+    """The kinds of guarantee that a history can violate."""
 
-    LOST = "acknowledged mail is lost that the rules do not give up"
-    OTHERWISE = "a call did something else than it was asked for"
-    GIVEN_AGAIN = "what a client knows one mail by was given to another"
-    RESTORED = "a restore did not bring what was there"
-    NEW_LOST = "--keep-new removed mail that came since"
-    NEW_RENAMED = "--keep-new renamed a mailbox that was made since"
-    RUN_AGAIN = "a restore of the cluster that was run again changed what came in between"
-    BACKED_UP = "a backup does not give what was there, and verify says that all is well"
-    BACKUP_TOLD = "a backup does not give what was there, as verify tells"
-    FALSE_ALARM = "verify complains, and nothing is wrong"
-    BROKE_OFF = "what has to work ended with an error"
+    LOST = "an acknowledged message was lost beyond what a forced recovery may lose"
+    OTHERWISE = "a call had a different effect than requested"
+    GIVEN_AGAIN = "an identifier of one message was reused for another"
+    RESTORED = "a restore did not reproduce the backed-up state"
+    NEW_LOST = "--keep-new removed a message that arrived after the backup"
+    NEW_RENAMED = "--keep-new renamed a mailbox that was created after the backup"
+    RUN_AGAIN = "a repeated cluster restore changed data that arrived in between"
+    BACKED_UP = "a backup restores the wrong state, and verify reports no problem"
+    BACKUP_TOLD = "a backup restores the wrong state, and verify reports it"
+    FALSE_ALARM = "verify reports a problem in a correct backup"
+    BROKE_OFF = "an operation that must succeed raised an error"
 
 
-class Fault(BaseException):  # no handler turns it into an error of the API
-    """A promise that was broken. missing: mails that should be there."""
+class Fault(BaseException):  # a BaseException, so that no handler converts it to an API error
+    """A violated guarantee. `missing` is the number of messages that were lost."""
 
     def __init__(self, kind: Kind, what: str, missing: int = 0) -> None:
         super().__init__(kind, what, missing)
@@ -73,13 +73,15 @@ class Fault(BaseException):  # no handler turns it into an error of the API
 
     @classmethod
     def between(cls, kind: Kind, wanted: Accounts, found: Accounts, where: str = "") -> Fault:
-        """Accounts show something else than they should."""
+        """Build a violation that describes how the actual accounts differ from the expected
+        ones.
+        """
         return cls(kind, where + told(wanted, found), len(mails_of(wanted) - mails_of(found)))
 
 
 @dataclass(slots=True)
 class Asked:
-    """A client's call. done: the account shows what it was to do."""
+    """A client's call. `done` is set once the account reflects the requested change."""
 
     account: str
     change: Change
@@ -89,13 +91,13 @@ class Asked:
 
 @dataclass(slots=True)
 class Counts:
-    acknowledged: int = 0  # mails
-    given_up: int = 0  # of them, by the rules
+    acknowledged: int = 0  # messages that were acknowledged
+    given_up: int = 0  # acknowledged messages that a forced recovery was allowed to lose
     events: Counter[str] = field(default_factory=Counter)
 
 
 class History:
-    """Steps (steps.py) act on it."""
+    """The state of one simulated history, on which the steps in steps.py operate."""
 
     cluster: Cluster
     client: Client
@@ -103,19 +105,20 @@ class History:
     def __init__(self, folder: Path, seed: int) -> None:
         self.clock, self.post, self.past = Clock(), Post(), Past()
         self.counts, self.story = Counts(), list[str]()
-        self.shown: dict[str, Shown] = {}  # as the newest leader has them
-        self.restoring = ""  # the account that is written to
+        self.shown: dict[str, Shown] = {}  # as read from the most recent leader
+        self.restoring = ""  # the account that a restore is writing to
         self.backups = Backups(folder / "backups", folder / "scratch")
-        # What has to come back from backups, by the backup; "": from the newest there is.
+        # The state that each backup must restore, by backup ID; "" stands for the newest backup.
         self.promised: dict[str, Moment] = {}
         self.stream: Stream | None = None
         self.streamed: list[Put] = []
-        # What has to come back with --before-recovery, if the archive or a backup had anything.
+        # The state that --before-recovery must restore, if a backup or the archive contains one.
         self.before_recovery: Moment | None = None
-        self.others = 0  # accounts and clusters that were restored into
+        self.others = 0  # the number of accounts and clusters created as restore targets
         self._asking: Asked | None = None
-        self._asked: dict[tuple[int, int], Asked] = {}  # by index and term of its entry
-        # What clients know parts of accounts by, and what it stands for.
+        # keyed by the index and term of the call's log entry
+        self._asked: dict[tuple[int, int], Asked] = {}
+        # Every identifier that clients have seen, and the object that it identified.
         self._names: dict[tuple[Any, ...], object] = {}
         self.folder = folder
         self._seed = seed
@@ -124,15 +127,15 @@ class History:
         self.story.append(f"{self.when(self.clock.now_ms)}  {line}")
 
     def when(self, time_ms: int) -> str:
-        """A time as a reader follows it."""
+        """Format a time relative to the start of the history."""
         days, rest = divmod(time_ms - START_MS, 86_400_000)
         seconds, ms = divmod(rest, 1000)
         return f"{days + 1}d {seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}.{ms:03}"
 
-    # ---- what clients do
+    # ---- client actions --------------------------------------------------------------------------
 
     async def ask(self, account: str, what: str, change: Change, call: Awaitable[Any]) -> bool:
-        """A call of a client; whether it was acknowledged."""
+        """Run a client call, check its effect, and return whether it was acknowledged."""
         asked = self._asking = Asked(account, change, self.clock.now_ms)
         try:
             await call
@@ -143,7 +146,9 @@ class History:
             self._asking = None
         self.tell(f"{account}: {what}")
         if not asked.done:
-            raise Fault(Kind.OTHERWISE, f"{what} was acknowledged, and {account} does not show it")
+            raise Fault(
+                Kind.OTHERWISE, f"{what} was acknowledged, but {account} does not reflect it"
+            )
         return True
 
     def _proposed(self, index: int, term: int) -> None:
@@ -151,7 +156,7 @@ class History:
             self._asked[index, term] = self._asking
 
     def _applied(self, node: Node, entry: Entry) -> None:
-        """A leader has applied an entry, maybe one that another leader had applied before."""
+        """Check an entry that a leader applied, unless an earlier leader already applied it."""
         if entry.kind is not EntryKind.COMMAND or entry.index <= self.past.now.index:
             return
         live = Live(node.store, GROUP)
@@ -169,7 +174,7 @@ class History:
             raise Fault.between(Kind.OTHERWISE, before.accounts, found)
 
     def _look(self, live: Live) -> dict[str, Picture]:
-        """All accounts as clients see them, who remember what they saw."""
+        """Read all accounts as a client would, and record their identifiers."""
         found = {}
         for account in accounts_of(live):
             shown = self._shown(live, account)
@@ -178,21 +183,23 @@ class History:
         return found
 
     def remember(self, shown: Shown) -> None:
-        """As clients do: nothing that they know a mail by may ever stand for another."""
+        """Record an account's identifiers, and fail if one now identifies a different object."""
         for name, meant in shown.names.items():
             known = self._names.setdefault(name, meant)
             if known != meant:
-                raise Fault(Kind.GIVEN_AGAIN, f"{name} was {known}, and is {meant} now")
+                raise Fault(
+                    Kind.GIVEN_AGAIN, f"{name} identified {known} and now identifies {meant}"
+                )
 
     def _shown(self, shard: Live | ShardAt, account: str, *, bodies: bool = False) -> Shown:
         shown = self.post.look(shard, account, bodies=bodies)
         assert shown is not None
         return shown
 
-    # ---- what operators do
+    # ---- operator actions ------------------------------------------------------------------------
 
     async def begin(self) -> None:
-        """Accounts are made."""
+        """Start the cluster and create the accounts."""
         self.cluster = Cluster(
             "cluster-a",
             self.folder,
@@ -204,10 +211,10 @@ class History:
         self.client = Client(self.cluster)
         for account in ACCOUNTS:
             call = self.client.create_account(account)
-            await self.ask(account, "the account is made", lambda picture, _: picture, call)
+            await self.ask(account, "the account is created", lambda picture, _: picture, call)
 
     async def end(self) -> None:
-        """All that can heal does."""
+        """Let every replica catch up and finish its repairs."""
         for node in self.cluster.members():
             if node is not self.cluster.leader:
                 self.cluster.refill(node, 1.0)
@@ -216,16 +223,16 @@ class History:
             await node.look_after_repairs()
 
     async def recover(self) -> None:
-        """`mailraft unsafe recover`, once a majority is lost for good."""
+        """Run `mailraft unsafe recover` after a majority has been permanently lost."""
         best = max(self.copies())
         lost = await plan(self.cluster)
         if lost is None or lost.survivor is None:
-            what = f"nothing goes on, and a quarantine has a log up to {best[1]}"
+            what = f"recovery found no survivor, although a quarantined log reaches index {best[1]}"
             raise Fault(Kind.LOST, what, len(mails_of(self.past.upto(best[1]).accounts)))
         chosen = lost.survivor.last_term, lost.survivor.last_index
         asked = self._asked_in(lost.survivor)
         node = await force(self.cluster, lost)
-        self.tell(f"the operator has n{node.number} go on alone, with its log up to {chosen[1]}")
+        self.tell(f"the operator forces n{node.number}, whose log ends at index {chosen[1]}")
         before = self.past.now
         kept, gone_on = self.past.upto(best[1]), self.past.upto(chosen[1])
         self.counts.given_up += len(mails_of(before.accounts) - mails_of(kept.accounts))
@@ -238,13 +245,16 @@ class History:
         self._goes_on(node, asked)
         if kept is not gone_on:
             await node.look_after_repairs()
-            where = "lies in a quarantine" if keeps_aside(node) else "was removed from a quarantine"
+            where = "is still quarantined" if keeps_aside(node) else "was removed from quarantine"
             gone = sorted(mails_of(kept.accounts) - mails_of(self.past.now.accounts))
-            raise Fault(Kind.LOST, f"a log up to {best[1]} {where}, with mails {gone}", len(gone))
+            raise Fault(
+                Kind.LOST, f"a log up to index {best[1]} {where}, with messages {gone}", len(gone)
+            )
 
     def _asked_in(self, copy: SurveyedReplica) -> list[tuple[int, Asked]]:
-        """What clients asked for, by its place in a copy's log: another leader may have put
-        something else there.
+        """Return the client calls in a surviving copy's log, with their indexes.
+
+        Calls whose entries were overwritten by another leader are excluded.
         """
         end = copy.last_term, copy.last_index
         found = [each for each in sorted(self._asked.items()) if each[0][::-1] <= end]
@@ -254,7 +264,7 @@ class History:
         return [(index, asked) for (index, _), asked in found]
 
     def _goes_on(self, node: Node, log: list[tuple[int, Asked]]) -> None:
-        """All that was in the log counts, also what nobody was answered for."""
+        """Check that the forced replica applied its entire log, including unacknowledged calls."""
         clock_ms, wanted = self.past.now.clock_ms, dict(self.past.now.accounts)
         for index, asked in log:
             if self.past.now.index < index:
@@ -268,16 +278,16 @@ class History:
         self.past.add(Moment(node.applied, clock_of(live.view), found))
 
     def elect(self) -> None:
-        """If there is a leader no more, or it is alone."""
+        """Hold an election, which is needed if the leader is down or isolated."""
         led = self.cluster.leader
         if led is None or not self.cluster.elect():
             self.cluster.elect()
         now = self.cluster.leader
         if now is not led:
-            self.tell(f"n{now.number} leads" if now is not None else "nobody leads")
+            self.tell(f"n{now.number} is the leader" if now is not None else "there is no leader")
 
     async def poll(self) -> None:
-        """`backup stream`, if it runs, asks for what is new."""
+        """Let `backup stream`, if it is running, archive the new log entries."""
         if self.stream is None or self.cluster.leader is None:
             return
         self.streamed.clear()
@@ -286,12 +296,12 @@ class History:
             self.promised[""] = self.past.now
 
     def took(self, manifest: Manifest, why: str) -> None:
-        """The stream has taken a backup."""
+        """Record a backup that the backup stream has taken."""
         self.has_backup(manifest)
         self.tell(f"the stream takes {self.named(manifest.id)}: {why}")
 
     def has_backup(self, manifest: Manifest) -> None:
-        """What is there now has to come back from it."""
+        """Record that the given backup must restore the current state."""
         self.promised[""] = self.promised[manifest.id] = self.past.now
 
     async def restore(
@@ -304,7 +314,10 @@ class History:
         keep_new: bool = False,
         before_recovery: bool = False,
     ) -> Picture:
-        """`mailraft restore account`; chance: of mail that arrives meanwhile, which is answered."""
+        """Run `mailraft restore account`, and return the messages delivered while it ran.
+
+        If a random number generator is given, it may schedule a delivery during the restore.
+        """
         came = Picture()
         calls_left = chance.choice((0, chance.randrange(4, 12))) if chance is not None else 0
 
@@ -331,26 +344,29 @@ class History:
         return came
 
     async def arrives(self, account: str) -> tuple[int, Mail]:
-        """A mail, whatever else goes on."""
+        """Deliver a message concurrently with another operation; return its number and model."""
         number, raw = self.post.write(20)
 
         def change(picture: Picture, clock_ms: int) -> Picture:
             return picture.with_mail(number, Mail(frozenset({INBOX}), clock_ms))
 
         call = Client(self.cluster).deliver(raw, [account])
-        if await self.ask(account, f"mail {number} arrives", change, call):
+        if await self.ask(account, f"message {number} is delivered", change, call):
             self.counts.acknowledged += 1
         return number, self.past.now.accounts[account].mails[number]
 
     async def restore_all(self, new: Cluster, breaks_off: int) -> bool:
-        """`mailraft restore cluster`, whose connection may end at a call; whether it ended well."""
+        """Run `mailraft restore cluster` and return whether it completed.
+
+        If `breaks_off` is nonzero, the connection is lost at the call with that number.
+        """
         calls = 0
 
         async def before() -> None:
             nonlocal calls
             calls += 1
             if calls == breaks_off:
-                self.tell(f"it breaks off at call {calls}")
+                self.tell(f"the restore is interrupted at call {calls}")
                 raise errors.UnavailableError("the connection is lost")
 
         try:
@@ -360,7 +376,7 @@ class History:
         return True
 
     async def mail_for_all(self, new: Cluster) -> dict[str, Picture]:
-        """Mail arrives in each account that is in another cluster already."""
+        """Deliver a message to every account that already exists in the target cluster."""
         came = {}
         assert new.leader is not None
         for account in accounts_of(Live(new.leader.store, GROUP)):
@@ -368,11 +384,11 @@ class History:
             await Client(new).deliver(raw, [account])
             shown = self._shown(Live(new.leader.store, GROUP), account)
             came[account] = Picture().with_mail(number, shown.picture.mails[number])
-            self.tell(f"there {account} gets mail {number}")
+            self.tell(f"{account} receives message {number} in the new cluster")
         return came
 
     def copies(self) -> list[tuple[int, int]]:
-        """Where the log ends, (term, index), in each copy of the shard that is left."""
+        """Return the last (term, index) of every remaining copy of the shard's log."""
         found = []
         for node in self.cluster.nodes.values():
             if keeps_aside(node):
@@ -381,10 +397,10 @@ class History:
                 found.append(node.log_end)
         return found
 
-    # ---- what has to be true in the end
+    # ---- final checks ----------------------------------------------------------------------------
 
     async def judge(self) -> None:
-        """Every mail is accounted for, on every replica, and in every backup."""
+        """Check that every replica and every backup contains the expected messages."""
         for node in self.cluster.members():
             live = Live(node.store, GROUP)
             try:
@@ -401,14 +417,17 @@ class History:
             raise Fault(Kind.FALSE_ALARM, "; ".join(problems))
 
     def all_of(self, shard: Live | ShardAt) -> dict[str, Picture]:
-        """Accounts with their very bytes. Raises NotWholeError."""
+        """Read all accounts and verify their bodies. Raise CorruptAccountError on a mismatch."""
         names = accounts_of(shard)
         return {each: self._shown(shard, each, bodies=True).picture for each in names}
 
     def compare_backup(
         self, at_ms: int | None, backup: str = "", *, before_recovery: bool = False
     ) -> Accounts:
-        """What a restore reads: that has to be what was there. Raises NotArchivedError."""
+        """Check that a restore would read an expected state, and return the accounts it reads.
+
+        Raise NotArchivedError if the requested state is not in the backups.
+        """
         if before_recovery:
             assert self.before_recovery is not None
             moments = list(self.past.given_up(self.before_recovery))
@@ -417,7 +436,7 @@ class History:
         else:
             moments = self.past.at(at_ms)
         name = self.named(backup) if at_ms is None else f"the time {self.when(at_ms)}"
-        name = "what was before the recovery" if before_recovery else name
+        name = "the state before the recovery" if before_recovery else name
         try:
             with self.backups.shard_at(
                 self.cluster, at_ms, backup, before_recovery=before_recovery
@@ -426,22 +445,22 @@ class History:
         except (NotWholeError, DamagedBackupError) as error:
             raise Fault(self._told_by_verify(), f"{name}: {error}", 1) from None
         if all(found != each.accounts for each in moments):
-            # In words that say least: nearly the same is what it was meant to be.
+            # The candidate with the shortest difference is most likely the intended state.
             nearest = min(moments, key=lambda each: len(told(each.accounts, found)))
             raise Fault.between(self._told_by_verify(), nearest.accounts, found, f"{name}: ")
         return found
 
     def _told_by_verify(self) -> Kind:
-        """What it is that a backup does not give what was there."""
+        """Classify a wrong backup by whether `backup verify` reports it."""
         return Kind.BACKUP_TOLD if self.backups.problems(self.cluster) else Kind.BACKED_UP
 
     def named(self, backup: str) -> str:
-        """For the story: ids have chance in them."""
+        """Return a deterministic name for a backup, because backup IDs are random."""
         return f"backup {list(self.promised).index(backup)}" if backup else "the newest backup"
 
 
 def told(wanted: Accounts, found: Accounts) -> str:
-    """How accounts differ from what they should be."""
+    """Describe how the actual accounts differ from the expected ones."""
     parts = [
         f"{account}: {', '.join(wanted.get(account, Picture()).differences(picture))}"
         for account, picture in found.items()
@@ -452,10 +471,10 @@ def told(wanted: Accounts, found: Accounts) -> str:
 
 
 def mails_of(accounts: Accounts) -> set[int]:
-    """The numbers of all."""
+    """Return the numbers of all messages in the accounts."""
     return {number for picture in accounts.values() for number in picture.mails}
 
 
 def names_of(nodes: Iterable[Node]) -> str:
-    """For the story."""
+    """Format the names of nodes for the history's log."""
     return " and ".join(f"n{each.number}" for each in nodes)

@@ -1,6 +1,4 @@
-"""Faults that were in the product, each brought back by undoing what mended it, and the events that
-have to meet for it to show.
-"""
+"""Mutants that reintroduce former bugs, each with the events that are needed to expose it."""
 
 from __future__ import annotations
 
@@ -30,7 +28,7 @@ Patches = Callable[[], AbstractContextManager[None]]
 
 @contextmanager
 def no_copies_known() -> Iterator[None]:
-    """What was set aside is told to nobody, and looked at by nobody before it is removed."""
+    """Hide quarantined copies, so they are neither reported nor examined before removal."""
 
     async def look(_self: Copies, _within_s: float = 0.0) -> Found:
         return Found()
@@ -41,7 +39,7 @@ def no_copies_known() -> Iterator[None]:
 
 @contextmanager
 def numbers_given_again() -> Iterator[None]:
-    """A forced shard goes on where its log and its counters ended."""
+    """Let a forced shard continue from its last log index and counters, which reuses IDs."""
     force = Hosting.force
 
     def goes_on(self: Hosting, group: int) -> Any:
@@ -58,14 +56,14 @@ def numbers_given_again() -> Iterator[None]:
 
 @contextmanager
 def nobody_remembers() -> Iterator[None]:
-    """The simulator itself overlooks numbers that are given again, and so finds what follows."""
+    """Reuse IDs and disable the simulator's check for that, to expose the resulting bugs."""
     with numbers_given_again(), mock.patch.object(History, "remember"):
         yield
 
 
 @contextmanager
 def known_by_number() -> Iterator[None]:
-    """A restore takes a message for the one that had its number."""
+    """Make a restore identify messages by their number instead of their content."""
     are = Contents.are
 
     async def by_number(self: Contents, message: Any, record: Any) -> bool:
@@ -77,7 +75,7 @@ def known_by_number() -> Iterator[None]:
 
 @contextmanager
 def bodies_of_other_histories() -> Iterator[None]:
-    """A backup takes over bodies by their log positions alone."""
+    """Make an incremental backup reuse bodies by log position, ignoring forced recoveries."""
 
     def all_of_them(parent: Any, group: int, _history: int) -> Any:
         return parent.shard(group) if parent is not None else None
@@ -88,7 +86,7 @@ def bodies_of_other_histories() -> Iterator[None]:
 
 @contextmanager
 def one_archive_for_all() -> Iterator[None]:
-    """The archive goes on by log positions alone, and so does who reads it."""
+    """Make the log archive and its readers use only log indexes, ignoring forced recoveries."""
 
     def broken(self: archived_log.LogBehind, entry: Any, **_told: bool) -> str:
         return "" if entry.index == self.index + 1 else "entries are missing"
@@ -103,7 +101,7 @@ def one_archive_for_all() -> Iterator[None]:
 
 @contextmanager
 def verify_only_counts() -> Iterator[None]:
-    """`verify` restores nothing."""
+    """Make `backup verify` skip its trial restore of an incorrect incremental backup."""
     with (
         bodies_of_other_histories(),
         mock.patch.object(verify, "unreadable", return_value=()),
@@ -114,7 +112,7 @@ def verify_only_counts() -> Iterator[None]:
 
 @contextmanager
 def new_by_date() -> Iterator[None]:
-    """--keep-new goes by the date that a mail carries."""
+    """Make --keep-new decide which messages are new by their internal date."""
     plan = AccountWriter._plan
 
     async def older_goes(self: AccountWriter, there: dict[str, Any]) -> Any:
@@ -131,7 +129,7 @@ def new_by_date() -> Iterator[None]:
 
 @contextmanager
 def new_set_aside() -> Iterator[None]:
-    """--keep-new takes the names of mailboxes that were made since."""
+    """Make --keep-new rename the mailboxes that were created after the backup."""
     plan = boxes.plan
 
     def asides(wanted: Any, current: Sequence[Any], **how: bool) -> boxes.MailboxPlan:
@@ -145,7 +143,7 @@ def new_set_aside() -> Iterator[None]:
 
 @contextmanager
 def as_new() -> Iterator[None]:
-    """A restore of a cluster takes all that it does not know for what was there before."""
+    """Make a cluster restore treat all unknown data as old, and therefore remove it."""
 
     def nothing_stays(**how: bool) -> Manner:
         return Manner(same_account=how["same_account"], keep=False)
@@ -156,7 +154,7 @@ def as_new() -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A fault, what it shows as, and which events lead to it."""
+    """A reintroduced bug, the violation that it causes, and the events that expose it."""
 
     what: str
     bring_back: Patches
@@ -167,9 +165,9 @@ class Mutant:
 _REPAIR = ("damaged replica", "damaged store", "lost majority")
 _RESTORE = ("backup", "lost majority", "restore --keep-new")
 MUTANTS = (
-    Mutant("a half-refilled replica is taken for whole", no_copies_known, Kind.LOST, _REPAIR),
-    Mutant("numbers are given again", numbers_given_again, Kind.GIVEN_AGAIN, _RESTORE),
-    Mutant("a restore skips lost mail", known_by_number, Kind.RESTORED, _RESTORE),
+    Mutant("a partly rebuilt replica is treated as complete", no_copies_known, Kind.LOST, _REPAIR),
+    Mutant("IDs are reused", numbers_given_again, Kind.GIVEN_AGAIN, _RESTORE),
+    Mutant("a restore skips lost messages", known_by_number, Kind.RESTORED, _RESTORE),
     Mutant(
         "an incremental backup mixes histories",
         bodies_of_other_histories,
@@ -183,15 +181,15 @@ MUTANTS = (
         ("archive", "lost majority"),
     ),
     Mutant(
-        "verify says that all is well",
+        "verify accepts an incorrect backup",
         verify_only_counts,
         Kind.BACKED_UP,
         ("backup", "lost majority"),
     ),
-    Mutant("--keep-new goes by dates", new_by_date, Kind.NEW_LOST, _RESTORE[::2]),
-    Mutant("--keep-new takes names", new_set_aside, Kind.NEW_RENAMED, _RESTORE[::2]),
+    Mutant("--keep-new relies on message dates", new_by_date, Kind.NEW_LOST, _RESTORE[::2]),
+    Mutant("--keep-new renames new mailboxes", new_set_aside, Kind.NEW_RENAMED, _RESTORE[::2]),
     Mutant(
-        "a restore that is run again removes what came",
+        "a repeated restore removes new messages",
         as_new,
         Kind.RUN_AGAIN,
         ("backup", "restore cluster"),
@@ -200,7 +198,7 @@ MUTANTS = (
 
 
 def find(mutant: Mutant, seeds: int) -> Outcome | None:
-    """The first history that shows the fault."""
+    """Return the first history that exposes the mutant, or None if no seed does."""
     with mutant.bring_back():
         for seed in range(seeds):
             found = run(draw_plan(seed, *mutant.events))

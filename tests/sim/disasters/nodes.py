@@ -1,5 +1,7 @@
-"""One node of the simulated cluster: the store, hosting, repair, recovery and backup that run in
-production, around a consensus that is told who leads and what is committed.
+"""One node of the simulated cluster.
+
+It runs the production store, hosting, repair, recovery and backup code around a fake consensus
+layer, for which the simulation decides the leader and the commit index.
 """
 
 from __future__ import annotations
@@ -36,24 +38,25 @@ if TYPE_CHECKING:
     from tests.sim.disasters.cluster import Cluster
 
 GROUP = 1
-SILENT_S = 3600.0  # since a leader was heard where there is none
+SILENT_S = 3600.0  # the reported time since the last leader contact if there is no leader
 
 
 class Node:
-    """Serves once it was started. Its folder outlives it."""
+    """A simulated node. It serves once started, and its data directory survives crashes."""
 
     def __init__(self, cluster: Cluster, number: int, folder: Path) -> None:
         self.cluster, self.number, self.folder = cluster, number, folder
         self.up = False
-        self.set_aside_end = 0, 0  # the log end, term and index, of what was set aside last
-        self.commit = 0  # up to where it was told that the log is committed
-        self.adopted: set[ReplicaId] = set()  # replicas of the map that this folder has seen
+        self.set_aside_end = 0, 0  # The last (term, index) of the most recently quarantined log.
+        self.commit = 0  # the highest commit index that this node knows of
+        # The replicas in the cluster map that this data directory has already seen.
+        self.adopted: set[ReplicaId] = set()
         self.replicas: dict[GroupId, Replica] = {}
 
-    # ---- life
+    # ---- lifecycle -------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """As NodeServer.start does it, as far as stores and replicas go."""
+        """Open the store and host the replicas in the same way as NodeServer.start."""
         view: Any = View(self)
         others: Any = self
         self.copies = Copies(self.folder)
@@ -71,17 +74,17 @@ class Node:
         self.up = True
 
     def crash(self) -> None:
-        """Power loss: what was not flushed is gone."""
+        """Simulate a power loss, which discards all unflushed writes."""
         self.up = False
         for replica in self.replicas.values():
             replica.stop("the node is down")
 
     async def look_after_repairs(self) -> None:
-        """As long as it takes to see that all is whole."""
+        """Run enough repair passes for the node to confirm that its replicas are intact."""
         for _ in range(WHOLE_LOOKS + 1):
             await self.repairs.turn()
 
-    # ---- its replica
+    # ---- the node's replica ----------------------------------------------------------------------
 
     @property
     def replica(self) -> Replica:
@@ -93,23 +96,23 @@ class Node:
 
     @property
     def log_end(self) -> tuple[int, int]:
-        """Term and index of the last entry."""
+        """The term and index of the last log entry."""
         last = self.state.last_index
         return self.term_at(last) or 0, last
 
     @property
     def serves(self) -> bool:
-        """Whether it is up, and its replica was not set aside."""
+        """Whether the node is up and its replica is running."""
         return self.up and GROUP in self.replicas and not self.replica.stopped
 
     @property
     def remembers(self) -> bool:
-        """Whether its replica votes and counts."""
+        """Whether the replica is running and not rejoining, so it votes and counts for commits."""
         return self.serves and not self.state.birth.amnesic
 
     @property
     def state(self) -> GroupState:
-        """What the store knows by heart: load() reads it from the log, and proves that."""
+        """The store's cached group state. Unlike load(), this does not read and verify the log."""
         return self.store._state(GROUP)
 
     def term_at(self, index: int) -> int | None:
@@ -117,7 +120,7 @@ class Node:
         return base.term if index == base.index else self.store.log(GROUP).term(index)
 
     def follow(self, term: int, leader: Node) -> None:
-        """Take part in a term."""
+        """Enter `term` under the given leader."""
         if self.state.hard_state.term < term:
             vote = leader.replica.replica if self.remembers else 0
             self.store.write([SaveHardState(GROUP, HardState(term, vote))])
@@ -125,7 +128,7 @@ class Node:
         self.replica.lead(Leadership(leader.replica.replica, term, leading))
 
     def apply(self, upto: int) -> None:
-        """What is committed, as the runtime does it."""
+        """Apply the committed entries up to `upto`, as the runtime does."""
         self.commit = max(self.commit, upto)
         while self.applied < upto:
             for entry in self.store.log(GROUP).entries(self.applied + 1, upto, 1 << 20):
@@ -135,13 +138,13 @@ class Node:
                 self.replica.applied(entry, done)
                 self.cluster.has_applied(self, entry)
 
-    # ---- as DigestExchange
+    # ---- the DigestExchange interface ------------------------------------------------------------
 
     def is_served(self, _group: GroupId) -> bool:
         return self.cluster.leader is not None
 
     async def turn(self) -> None:
-        """The others are asked each time."""
+        """Do nothing, because the simulation queries the other replicas directly."""
 
     def others_serving(self, _group: GroupId) -> frozenset[ReplicaId]:
         return frozenset(
@@ -152,7 +155,7 @@ class Node:
 
 
 class View:
-    """As ClusterView, of a map that all nodes have at once."""
+    """A fake ClusterView in which all nodes see each cluster map change at the same time."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -189,7 +192,7 @@ class View:
 
 
 class Consensus:
-    """What is asked of Host, answered from the store and from what the cluster decides."""
+    """A fake Raft host that answers from the store and from the simulation's decisions."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -251,7 +254,7 @@ class Consensus:
 
 
 class Turns:
-    """What is asked of Runtime, done at once."""
+    """A fake Runtime that performs all requested work immediately."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -262,7 +265,7 @@ class Turns:
         self._node.cluster.take(self._node)
 
     def watch_disks(self, _group: GroupId) -> None:
-        """Nobody waits for more than a majority."""
+        """Do nothing, because no simulated write waits for more than a majority."""
 
     async def between_turns(self, work: Any) -> None:
         work()

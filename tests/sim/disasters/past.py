@@ -1,4 +1,4 @@
-"""The model: what was there at each moment, on each history that a shard had."""
+"""The model of a shard's contents at every point of each of its histories."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Accounts = Mapping[str, Picture]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Moment:
-    """A shard once an entry was applied. clock_ms: its own clock."""
+    """The state of a shard after one entry was applied. `clock_ms` is the shard clock."""
 
     index: int
     clock_ms: int
@@ -20,7 +20,7 @@ class Moment:
 
 
 class Past:
-    """A forced recovery may give up the end of a history: then another one begins there."""
+    """All states of a shard. A forced recovery may discard a tail and start a new history."""
 
     def __init__(self) -> None:
         self.histories: list[list[Moment]] = [[Moment(0, 0, {})]]
@@ -33,7 +33,7 @@ class Past:
         self.histories[-1].append(moment)
 
     def upto(self, index: int) -> Moment:
-        """What the newest history had at an index."""
+        """Return the state of the newest history at a log index."""
         return [each for each in self.histories[-1] if each.index <= index][-1]
 
     def give_up_behind(self, moment: Moment) -> None:
@@ -41,28 +41,28 @@ class Past:
         self.histories.append(history[: history.index(moment) + 1])
 
     def is_of_newest(self, moment: Moment) -> bool:
-        """Whether it was there since the shard was forced last, or that never was."""
+        """Return whether a state arose after the last forced recovery, if there was any."""
         forced = len(self.histories[-2]) if len(self.histories) > 1 else 0
         return moment in self.histories[-1] and (not forced or moment not in self.histories[-2])
 
     def given_up(self, moment: Moment) -> Iterator[Moment]:
-        """It, and whatever followed it in the history before this one."""
+        """Yield `moment` and all later states of the history before the last forced recovery."""
         history = self.histories[-2]
         yield from history[history.index(moment) :]
 
     def ever_had(self, account: str) -> set[int]:
-        """Mails that the newest history had at any time."""
+        """Return the numbers of all messages that the account ever had in the newest history."""
         pictures = [each.accounts.get(account) for each in self.histories[-1]]
         return {number for each in pictures if each is not None for number in each.mails}
 
     def since(self, moment: Moment) -> Iterator[Moment]:
-        """It, and whatever followed it."""
+        """Yield `moment` and all later states of every history that contains it."""
         for history in self.histories:
             if moment in history:
                 yield from history[history.index(moment) :]
 
     def at(self, time_ms: int) -> list[Moment]:
-        """What each history had at a time."""
+        """Return the state of each history at the given time."""
         return [
             [each for each in history if each.clock_ms <= time_ms][-1] for history in self.histories
         ]

@@ -1,4 +1,4 @@
-"""What an account shows, in plain words: the model's side of every comparison."""
+"""A simplified model of account contents, and the code that reads it from a shard."""
 
 from __future__ import annotations
 
@@ -19,31 +19,34 @@ INBOX = "INBOX"
 
 @dataclass(frozen=True, slots=True)
 class Mail:
-    """One mail in an account."""
+    """The model of one message in an account."""
 
-    places: frozenset[str]  # the mailboxes that it is in
+    places: frozenset[str]  # the mailboxes that contain the message
     received_ms: int
     keywords: frozenset[str] = frozenset()
 
     def __str__(self) -> str:
-        words = f" as {', '.join(sorted(self.keywords))}" if self.keywords else ""
+        words = f" with keywords {', '.join(sorted(self.keywords))}" if self.keywords else ""
         return f"in {', '.join(sorted(self.places))}{words}, received {self.received_ms}"
 
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """An account. A mailbox is known by what it was called first: a new name adds to that, behind a
-    dot, so that it can be told apart from another one with its number.
+    """The model of an account's mailboxes and messages.
+
+    A mailbox is identified by its original name, because mailbox numbers might be reused. A rename
+    only appends a suffix after a dot, so the original name stays recognizable.
     """
 
-    boxes: Mapping[str, str] = field(default_factory=lambda: {INBOX: INBOX})  # and their names now
-    mails: Mapping[int, Mail] = field(default_factory=dict)  # by the number in their subject
+    # Maps the original name of each mailbox to its current name.
+    boxes: Mapping[str, str] = field(default_factory=lambda: {INBOX: INBOX})
+    mails: Mapping[int, Mail] = field(default_factory=dict)  # keyed by the number in the subject
 
     def with_mail(self, number: int, mail: Mail) -> Picture:
         return replace(self, mails={**self.mails, number: mail})
 
     def with_changed(self, number: int, change: Callable[[Mail], Mail]) -> Picture:
-        """As it is where the mail is gone."""
+        """Return a copy with one message changed, or this object if the message is missing."""
         known = self.mails.get(number)
         return self if known is None else self.with_mail(number, change(known))
 
@@ -54,8 +57,9 @@ class Picture:
         return replace(self, boxes={**self.boxes, box: name})
 
     def over(self, now: Picture) -> Picture:
-        """What an account shows that is brought to this one, where what came since stays: mailboxes
-        as they are called now, and that mail is in those that were made since.
+        """Return the expected result of restoring these contents over `now`, keeping new data.
+
+        Mailboxes keep their current names, and messages stay in mailboxes that were created later.
         """
         newer = now.boxes.keys() - self.boxes.keys()
         mails = dict(now.mails)
@@ -66,18 +70,18 @@ class Picture:
         return Picture({**self.boxes, **now.boxes}, mails)
 
     def differences(self, other: Picture) -> list[str]:
-        """In words: what the other one has otherwise."""
+        """Describe how `other` differs from these contents."""
         found = [
             *_missing("mail", self.mails, other.mails),
             *_missing("mailbox", self.boxes, other.boxes),
         ]
         found += [
-            f"mail {number} is {other.mails[number]}, not {self.mails[number]}"
+            f"message {number} is {other.mails[number]}, expected {self.mails[number]}"
             for number in sorted(self.mails.keys() & other.mails.keys())
             if self.mails[number] != other.mails[number]
         ]
         return found + [
-            f"{self.boxes[box]} is called {other.boxes[box]}"
+            f"{self.boxes[box]} is named {other.boxes[box]}"
             for box in sorted(self.boxes.keys() & other.boxes.keys())
             if self.boxes[box] != other.boxes[box]
         ]
@@ -86,11 +90,11 @@ class Picture:
 def _missing(what: str, wanted: Iterable[Any], there: Iterable[Any]) -> list[str]:
     gone, new = sorted(set(wanted) - set(there)), sorted(set(there) - set(wanted))
     told = [f"{what} {', '.join(map(str, gone))} is missing"] if gone else []
-    return told + ([f"{what} {', '.join(map(str, new))} is there besides"] if new else [])
+    return told + ([f"{what} {', '.join(map(str, new))} is unexpected"] if new else [])
 
 
 class Shard(Protocol):
-    """As ShardAt."""
+    """Read access to a shard, with the same interface as a shard restored from a backup."""
 
     @property
     def view(self) -> View: ...
@@ -99,7 +103,7 @@ class Shard(Protocol):
 
 
 class Live:
-    """The shard as one node has it."""
+    """Read access to the replica of a shard on one node."""
 
     clock_ms = 0
 
@@ -112,22 +116,22 @@ class Live:
 
 
 class NotWholeError(Exception):
-    """What is shown is no account as it can be."""
+    """Raised when an account has duplicate entries or unreadable or wrong message bodies."""
 
 
 @dataclass(slots=True)
 class Shown:
-    """An account as it is read, with what clients know its parts by."""
+    """An account as read from a shard, with the identifiers that clients see."""
 
     picture: Picture
     boxes: dict[str, int]
     mails: dict[int, int]
-    # What a client may remember, and what it stands for: never for anything else.
+    # Maps each identifier that a client may cache to its object, which must never change.
     names: dict[tuple[Any, ...], object]
 
 
 class Post:
-    """Writes mails, each with a number, and knows them again by their bytes."""
+    """A generator of numbered messages that later recognizes them by their content."""
 
     def __init__(self) -> None:
         self.count = self.boxes = 0
@@ -135,7 +139,7 @@ class Post:
         self._raw: dict[int, bytes] = {}
 
     def write(self, size: int) -> tuple[int, bytes]:
-        """A new one; many have the same size."""
+        """Return the number and bytes of a new message. Many messages share the same size."""
         self.count += 1
         subject = b"Subject: %04d\r\n\r\n" % self.count
         raw = subject + (b"%04d " % self.count) * size
@@ -144,7 +148,11 @@ class Post:
         return self.count, raw
 
     def look(self, shard: Shard, account: str, *, bodies: bool = True) -> Shown | None:
-        """None: there is no such account. bodies: read them too. Raises NotWholeError."""
+        """Read an account from a shard, or return None if the account does not exist.
+
+        With `bodies`, also verify the message bodies. Raise CorruptAccountError if the account is
+        inconsistent.
+        """
         found = account_at(shard, account)  # type: ignore[arg-type]  # of a node, or of a backup
         if found is None:
             return None
@@ -154,12 +162,12 @@ class Post:
         called = {each.mailbox: each.name.split(".")[0] for each in found.mailboxes}
         boxes = {each.name.split(".")[0]: each.name for each in found.mailboxes}
         if len(boxes) < len(found.mailboxes):
-            raise NotWholeError(f"{account} shows a mailbox twice: {sorted(called.values())}")
+            raise NotWholeError(f"{account} contains a mailbox twice: {sorted(called.values())}")
         mails, numbers = {}, {}
         for each in found.messages:
             number = self._numbers.get(each.sha256, 0)
             if number in mails:
-                raise NotWholeError(f"{account} shows mail {number} twice")
+                raise NotWholeError(f"{account} contains message {number} twice")
             if bodies:
                 self._compare(number, lambda each=each: found.raw(each))  # type: ignore[misc]
             places = frozenset(called[place.mailbox] for place in each.memberships)
@@ -180,17 +188,17 @@ class Post:
         try:
             same = read() == self._raw.get(number)
         except DamagedBackupError as error:
-            raise NotWholeError(f"mail {number} cannot be read: {error}") from None
+            raise NotWholeError(f"message {number} cannot be read: {error}") from None
         if not same:
-            raise NotWholeError(f"mail {number} has other bytes")
+            raise NotWholeError(f"message {number} has the wrong content")
 
 
 def accounts_of(shard: Shard) -> list[str]:
-    """All that are in a shard."""
+    """Return the IDs of all accounts in a shard."""
     return list(account_ids(shard))  # type: ignore[arg-type]
 
 
 def clock_of(view: View) -> int:
-    """The shard's own, milliseconds."""
+    """Return the shard clock in milliseconds."""
     row = view.get(keys.SHARD_CLOCK)
     return record_pb2.ClockRecord.FromString(row).clock_ms if row is not None else 0

@@ -1,5 +1,6 @@
-"""Every call into what recovers, backs up and restores, in one place: where its signatures change,
-this file does.
+"""All calls from the simulation into the recovery, backup and restore code.
+
+They are kept together so that a signature change affects only this file.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ __all__ = ["GROUP", "Manifest", "NoAccountThenError", "NotArchivedError"]
 
 @contextmanager
 def without_pauses() -> Iterator[None]:
-    """What is tried again is tried at once."""
+    """Remove the pauses between retries while the block runs."""
     with ExitStack() as patches:
         for module in (create, nodes):
             patches.enter_context(mock.patch.object(module, "PAUSE_S", 0.0))
@@ -48,7 +49,10 @@ def without_pauses() -> Iterator[None]:
 
 
 async def plan(cluster: Cluster) -> recovery.Lost | None:
-    """What `mailraft unsafe recover --dry-run` tells of the shard; None: it can elect somebody."""
+    """Return the plan of `mailraft unsafe recover --dry-run` for the shard.
+
+    Return None if the shard can still elect a leader.
+    """
     told = {}
     for number, node in cluster.nodes.items():
         if node.up:
@@ -59,7 +63,7 @@ async def plan(cluster: Cluster) -> recovery.Lost | None:
 
 
 async def force(cluster: Cluster, lost: recovery.Lost) -> Node:
-    """As `mailraft unsafe recover` goes on with it: the node that goes on."""
+    """Force the planned survivor as `mailraft unsafe recover` does, and return its node."""
     survivor = lost.survivor
     assert survivor is not None
     node = cluster.nodes[survivor.replica_id >> 32]
@@ -76,12 +80,12 @@ async def force(cluster: Cluster, lost: recovery.Lost) -> Node:
 
 
 def damage_store(node: Node) -> None:
-    """As a damaged file does: the next start moves the store aside."""
+    """Mark a node's store as damaged, so that the next start quarantines it."""
     quarantine.mark(node.folder, "a file is damaged")
 
 
 def keeps_aside(node: Node) -> bool:
-    """Whether a copy of damaged data waits in its quarantine."""
+    """Return whether a node's quarantine holds a copy of damaged data."""
     return quarantine.kept(node.folder) is not None
 
 
@@ -89,7 +93,7 @@ def keeps_aside(node: Node) -> bool:
 
 
 class Backups:
-    """A backup store, and what `mailraft backup` does with it."""
+    """A backup store with the operations of `mailraft backup` and `mailraft restore`."""
 
     def __init__(self, folder: Path, scratch: Path) -> None:
         self.store, self._scratch = Folder(folder, create=True), scratch
@@ -104,7 +108,7 @@ class Backups:
         told: Callable[[Put], None],
         took: Callable[[Manifest, str], None],
     ) -> Stream:
-        """`backup stream`, that puts a segment after each poll."""
+        """Create a `backup stream` that writes a segment after every poll."""
         return Stream(
             BackupNodes(cluster),
             self.store,
@@ -118,7 +122,7 @@ class Backups:
         return backups(self.store, cluster.id)
 
     def problems(self, cluster: Cluster) -> list[str]:
-        """What `backup verify` tells."""
+        """Return the problems that `backup verify` reports."""
         return verify(self.store, cluster.id, folder=self._scratch).problems
 
     @contextmanager
@@ -130,7 +134,7 @@ class Backups:
         *,
         before_recovery: bool = False,
     ) -> Iterator[ShardAt]:
-        """What a restore would read. Raises NotArchivedError."""
+        """Yield the shard state that a restore would read, or raise NotArchivedError."""
         history = times_forced(cluster.configuration.version) if before_recovery else 0
         with shard_at(
             self.store,
@@ -154,7 +158,7 @@ class Backups:
         keep_new: bool,
         before_recovery: bool = False,
     ) -> None:
-        """`mailraft restore account`. Raises what it raises."""
+        """Run `mailraft restore account`, propagating its exceptions."""
         await restore_account(
             self.store,
             cluster.id,
@@ -170,7 +174,7 @@ class Backups:
     async def restore_cluster(
         self, cluster: Cluster, into: Cluster, before: Before
     ) -> ClusterRestored:
-        """`mailraft restore cluster`."""
+        """Run `mailraft restore cluster`."""
         return await restore_cluster(
             self.store, cluster.id, _target(into, before), folder=self._scratch
         )

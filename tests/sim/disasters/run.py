@@ -1,4 +1,4 @@
-"""Plays many histories and tells what came of them: `make disasters SEEDS=n SEED0=k`."""
+"""Run many disaster histories and report the results: `make disasters SEEDS=n SEED0=k`."""
 
 from __future__ import annotations
 
@@ -23,14 +23,15 @@ CHUNK = 10
 
 @dataclass(slots=True)
 class Sums:
-    """Of many histories."""
+    """Statistics accumulated over many histories."""
 
     histories: int = 0
     acknowledged: int = 0
     given_up: int = 0
     missing: int = 0
     pairs: Counter[tuple[str, str]] = field(default_factory=Counter)
-    faults: dict[Kind, list[int]] = field(default_factory=dict)  # seeds
+    # the failing seeds for each kind of violation
+    faults: dict[Kind, list[int]] = field(default_factory=dict)
 
     def add(self, outcome: Outcome) -> None:
         counts, fault = outcome.counts, outcome.fault
@@ -44,25 +45,25 @@ class Sums:
 
 
 def outcomes(seeds: Iterable[int]) -> list[Outcome]:
-    """Of the histories of these seeds, in a process that says nothing itself."""
+    """Run the history of each seed with logging disabled, and return the outcomes."""
     logging.disable(logging.CRITICAL)
     with both_cores.compared():
         return [run(draw_plan(seed)) for seed in seeds]
 
 
 def story(outcome: Outcome) -> str:
-    """A history that broke a promise, as it is told."""
+    """Format a failed history with its violation, a command to reproduce it, and its log."""
     return "\n".join(
         [
             f"seed {outcome.plan.seed}: {outcome.fault}",
-            f"again: make disasters SEEDS=1 SEED0={outcome.plan.seed}",
+            f"to reproduce: make disasters SEEDS=1 SEED0={outcome.plan.seed}",
             *(f"  {line}" for line in outcome.story),
         ]
     )
 
 
 def table(pairs: Counter[tuple[str, str]]) -> Iterator[str]:
-    """How often two events were in one history."""
+    """Yield the lines of a table that counts the histories containing each pair of events."""
     names = list(EVENTS)
     yield " " * 23 + "".join(f"{number:5}" for number in range(2, len(names) + 1))
     for row, name in enumerate(names[:-1]):
@@ -72,7 +73,7 @@ def table(pairs: Counter[tuple[str, str]]) -> Iterator[str]:
 
 
 def main(argv: list[str]) -> int:
-    """Prints the sums, and the shortest story of each kind of fault; 1 if there is any."""
+    """Print statistics and a minimized history per kind of violation; return 1 if any failed."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=150)
     parser.add_argument("--seed0", type=int, default=0)
@@ -90,14 +91,14 @@ def main(argv: list[str]) -> int:
                     first.setdefault(outcome.fault.kind, outcome)
         for failed in pool.map(shrink, first.values()):
             print(story(failed), end="\n\n")
-    print("pairs of events, by how many histories had both:")
+    print("number of histories that contained each pair of events:")
     print("\n".join(table(sums.pairs)))
     for kind, seeds in sums.faults.items():
         print(f"{len(seeds)} times {kind}: seeds {', '.join(map(str, seeds[:10]))}")
     print(
         f"{sums.histories:,} histories ({time.monotonic() - began_s:.0f} s), "
-        f"{sums.acknowledged:,} mails acknowledged, {sums.given_up:,} lost as the rules say, "
-        f"{sums.missing:,} lost besides"
+        f"{sums.acknowledged:,} messages acknowledged, {sums.given_up:,} lost as forced "
+        f"recovery permits, {sums.missing:,} lost unexpectedly"
     )
     return 1 if sums.faults else 0
 

@@ -1,4 +1,4 @@
-"""From a history that breaks a promise to the fewest steps that still break it."""
+"""Minimize a failing history to the fewest steps that still violate the same guarantee."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ RUNS_MAX = 100
 
 
 def shrink(failed: Outcome) -> Outcome:
-    """The same fault with fewer steps."""
+    """Return a history with as few steps as could be found that has the same violation."""
     smallest, runs, progress = failed, 0, True
     while progress and runs < RUNS_MAX:
         progress = False
@@ -27,7 +27,7 @@ def shrink(failed: Outcome) -> Outcome:
 
 
 def _smaller(plan: Plan) -> Iterator[Plan]:
-    """Plans with some steps left out, the most first."""
+    """Yield plans with a range of steps removed, starting with the largest ranges."""
     size = (len(plan.steps) + 1) // 2
     while size:
         for start in range(0, len(plan.steps), size):

@@ -1,5 +1,8 @@
-"""What can happen in a history. Each step draws its own chances, so that it stays what it was when
-others are left out; one that cannot happen now answers False and does nothing.
+"""The steps that a disaster history can contain.
+
+Each step has its own random number generator, so its choices do not change when other steps are
+removed during shrinking. A step that is not possible in the current state does nothing and returns
+False.
 """
 
 from __future__ import annotations
@@ -32,25 +35,25 @@ MINUTE_MS, DAY_MS = 60_000, 86_400_000
 
 
 async def delivery(it: History, chance: Random) -> bool:
-    """A mail for one account."""
+    """Deliver a message to a random account."""
     account = chance.choice(ACCOUNTS)
     await deliver(it, account, chance)
     return True
 
 
 async def deliver(it: History, account: str, chance: Random) -> None:
-    """A mail arrives, and is answered if a majority has it."""
+    """Deliver a message, which is acknowledged if a majority stores it."""
     number, raw = it.post.write(chance.choice((20, 20, 40)))
 
     def arrives(picture: Picture, clock_ms: int) -> Picture:
         return picture.with_mail(number, Mail(frozenset({INBOX}), clock_ms))
 
     call = it.client.deliver(raw, [account])
-    it.counts.acknowledged += await it.ask(account, f"mail {number} arrives", arrives, call)
+    it.counts.acknowledged += await it.ask(account, f"message {number} is delivered", arrives, call)
 
 
 async def old_mail(it: History, chance: Random) -> bool:
-    """An import: mail that keeps the date that it had elsewhere."""
+    """Import a message that keeps an internal date in the past."""
     account = chance.choice(ACCOUNTS)
     number, raw = it.post.write(20)
     received_ms = it.clock.now_ms - chance.randrange(1, 400) * DAY_MS // 10
@@ -62,13 +65,13 @@ async def old_mail(it: History, chance: Random) -> bool:
     received = dt.datetime.fromtimestamp(received_ms / 1000, dt.UTC)
     mailbox_id = tokens.mailbox_id(it.shown[account].boxes[box])
     call = it.client.append(account, [NewMessage(raw, (), received)], mailbox_id)
-    what = f"mail {number} is imported into {box}, received {received:%Y-%m-%d}"
+    what = f"message {number} is imported into {box}, received {received:%Y-%m-%d}"
     it.counts.acknowledged += await it.ask(account, what, arrives, call)
     return True
 
 
 async def filing(it: History, chance: Random) -> bool:
-    """A mail is moved, or linked into one mailbox more."""
+    """Move a message, or link it into an additional mailbox."""
     account = chance.choice(ACCOUNTS)
     found, shown = _any_mail(it, account, chance), it.shown[account]
     others = sorted(shown.boxes.keys() - found[1].places) if found is not None else []
@@ -89,13 +92,13 @@ async def filing(it: History, chance: Random) -> bool:
         add=[tokens.mailbox_id(shown.boxes[box])],
         remove=[tokens.mailbox_id(shown.boxes[each]) for each in sorted(left)],
     )
-    what = f"mail {number} is {'moved' if left else 'linked'} to {box}"
+    what = f"message {number} is {'moved' if left else 'linked'} to {box}"
     await it.ask(account, what, files, call)
     return True
 
 
 async def keyword(it: History, chance: Random) -> bool:
-    """A mail is marked."""
+    """Add a keyword to a random message."""
     account = chance.choice(ACCOUNTS)
     found = _any_mail(it, account, chance)
     if found is None:
@@ -110,13 +113,13 @@ async def keyword(it: History, chance: Random) -> bool:
 
     message = tokens.message_id(it.shown[account].mails[number])
     call = it.client.modify_keywords(account, [message], add=[word])
-    what = f"mail {number} is marked {word}"
+    what = f"message {number} gets the keyword {word}"
     await it.ask(account, what, marks, call)
     return True
 
 
 async def expunge(it: History, chance: Random) -> bool:
-    """A mail is deleted by its owner."""
+    """Expunge a random message, as its owner would."""
     account = chance.choice(ACCOUNTS)
     found = _any_mail(it, account, chance)
     if found is None:
@@ -124,23 +127,23 @@ async def expunge(it: History, chance: Random) -> bool:
     number, _ = found
     message = tokens.message_id(it.shown[account].mails[number])
     call = it.client.expunge_messages(account, [message])
-    what = f"mail {number} is expunged"
+    what = f"message {number} is expunged"
     await it.ask(account, what, lambda picture, _: picture.without(number), call)
     return True
 
 
 async def new_mailbox(it: History, chance: Random) -> bool:
-    """Its first name is what the model knows it by."""
+    """Create a mailbox, which the model identifies by this original name."""
     account = chance.choice(ACCOUNTS)
     it.post.boxes += 1
     box = f"box{it.post.boxes}"
     call = it.client.create_mailbox(account, box)
-    what = f"{box} is made"
+    what = f"{box} is created"
     return await it.ask(account, what, lambda picture, _: picture.with_box(box, box), call)
 
 
 async def rename(it: History, chance: Random) -> bool:
-    """A mailbox gets another name."""
+    """Rename a random mailbox other than INBOX."""
     account = chance.choice(ACCOUNTS)
     boxes = sorted(it.shown[account].boxes.keys() - {INBOX})
     if not boxes:
@@ -150,7 +153,7 @@ async def rename(it: History, chance: Random) -> bool:
     name = f"{box}.{it.post.boxes}"
     mailbox_id = tokens.mailbox_id(it.shown[account].boxes[box])
     call = it.client.update_mailbox(account, mailbox_id, name=name)
-    what = f"{box} is called {name}"
+    what = f"{box} is renamed to {name}"
     await it.ask(account, what, lambda picture, _: picture.with_box(box, name), call)
     return True
 
@@ -164,43 +167,43 @@ def _any_mail(it: History, account: str, chance: Random) -> tuple[int, Mail] | N
 
 
 async def crash(it: History, chance: Random) -> bool:
-    """A node loses power; others lead, if there are enough."""
+    """Cut the power of a random node, and elect a leader if a majority remains."""
     up = [each for each in it.cluster.members() if each.up]
     if not up:
         return False
     node = chance.choice(up)
     led = node is it.cluster.leader
     node.crash()
-    it.tell(f"n{node.number}{', which led,' if led else ''} loses power")
+    it.tell(f"n{node.number}{', the leader,' if led else ''} loses power")
     it.elect()
     return True
 
 
 async def comes_back(it: History, _chance: Random) -> bool:
-    """All nodes that are down start, and are reached."""
+    """Start all stopped nodes and make every node reachable."""
     down = [each for each in it.cluster.members() if not each.up]
     if not down and not it.cluster.unreached:
         return False
     for each in down:
         each.start()
     it.cluster.unreached.clear()
-    it.tell("all nodes are up and reached")
+    it.tell("all nodes are up and reachable")
     it.elect()
     return True
 
 
 async def unreached(it: History, chance: Random) -> bool:
-    """Members get nothing for a while: they lag, or the leader is alone."""
+    """Make some followers unreachable, so that they lag or the leader is isolated."""
     members = it.cluster.members()
     some = chance.sample(members, chance.choice((1, 1, 2)) if len(members) > 1 else 0)
     it.cluster.unreached = {each.number for each in some if each is not it.cluster.leader}
     if it.cluster.unreached:
-        it.tell(f"nothing reaches {names_of(some)}")
+        it.tell(f"unreachable, unless it is the leader: {names_of(some)}")
     return bool(it.cluster.unreached)
 
 
 async def damaged_store(it: History, chance: Random) -> bool:
-    """A file of a node's store is damaged: it starts on an empty one, and is filled again."""
+    """Damage a node's store, so that the node restarts with an empty store and is rebuilt."""
     node = await _damageable(it, chance)
     if node is None:
         return False
@@ -208,14 +211,14 @@ async def damaged_store(it: History, chance: Random) -> bool:
     damage_store(node)
     node.crash()
     node.start()
-    it.tell(f"the store of n{node.number} is damaged: it sets it aside, and begins again")
+    it.tell(f"the store of n{node.number} is damaged; it is quarantined and replaced")
     it.elect()
     _refill(it, node, chance)
     return True
 
 
 async def damaged_replica(it: History, chance: Random) -> bool:
-    """One replica is found damaged: it is set aside, and filled again."""
+    """Report one replica as damaged, so that it is quarantined and rebuilt."""
     node = await _damageable(it, chance)
     if node is None:
         return False
@@ -223,13 +226,13 @@ async def damaged_replica(it: History, chance: Random) -> bool:
     await node.repairs.damaged(GROUP, "a body is damaged")
     it.elect()
     await node.repairs.turn()
-    it.tell(f"the replica of n{node.number} is damaged: it is set aside, and begins again")
+    it.tell(f"the replica of n{node.number} is damaged; it is quarantined and replaced")
     _refill(it, node, chance)
     return True
 
 
 async def refill(it: History, chance: Random) -> bool:
-    """What was set aside is fetched from the peers, or a part of it."""
+    """Let each rejoining replica fetch some or all of its missing data from the leader."""
     waiting = [each for each in it.cluster.members() if each.serves and not each.remembers]
     for each in waiting:
         _refill(it, each, chance)
@@ -238,7 +241,7 @@ async def refill(it: History, chance: Random) -> bool:
 
 
 async def _damageable(it: History, chance: Random) -> Node | None:
-    """One whose peers have all that it has, and that was not damaged lately."""
+    """Choose a node to damage, or None unless all members are healthy with empty quarantines."""
     members = it.cluster.members()
     for each in members:
         if each.up:
@@ -253,12 +256,13 @@ def _refill(it: History, node: Node, chance: Random) -> None:
     share = chance.choice((0.0, chance.random(), 1.0))
     if share:
         it.cluster.refill(node, share)
-        it.tell(f"n{node.number} has its log up to {node.log_end[1]} again")
+        it.tell(f"n{node.number} has recovered its log up to index {node.log_end[1]}")
 
 
 async def lost_majority(it: History, chance: Random) -> bool:
-    """Most nodes burn, with their disks; who is left may have lagged. The operator lets the rest go
-    on, and adds nodes.
+    """Destroy a majority of the nodes with their disks, and force a survivor.
+
+    The survivors may have been lagging. The operator usually adds new nodes afterwards.
     """
     members = it.cluster.members()
     if len(members) < 3:
@@ -271,7 +275,7 @@ async def lost_majority(it: History, chance: Random) -> bool:
             await happens(it, name, chance)
             await it.poll()
     it.cluster.lose(gone)
-    it.tell(f"{names_of(gone)} burn down")
+    it.tell(f"{names_of(gone)} are permanently lost")
     it.cluster.unreached.clear()
     for each in it.cluster.members():
         if not each.up:
@@ -286,17 +290,17 @@ async def lost_majority(it: History, chance: Random) -> bool:
 
 
 async def clock_jump(it: History, chance: Random) -> bool:
-    """All clocks are set, by up to some minutes back or forth."""
+    """Move all clocks forward or back by up to five minutes."""
     by_ms = chance.choice((-1, 1)) * chance.randrange(1, 5 * MINUTE_MS)
     it.clock.pass_ms(by_ms)
-    it.tell(f"the clocks are set {'forth' if by_ms > 0 else 'back'} by {abs(by_ms) / 1000:.0f} s")
+    it.tell(f"the clocks jump {'forward' if by_ms > 0 else 'back'} by {abs(by_ms) / 1000:.0f} s")
     return True
 
 
 async def compaction(it: History, _chance: Random) -> bool:
-    """Logs drop what is applied: what was not archived is a gap."""
+    """Compact the logs, which leaves a gap in the archive if entries were not yet archived."""
     it.cluster.compact()
-    it.tell("the logs drop what is applied")
+    it.tell("the logs are compacted")
     return True
 
 
@@ -304,22 +308,22 @@ async def compaction(it: History, _chance: Random) -> bool:
 
 
 async def backup(it: History, _chance: Random, *, full: bool = False) -> bool:
-    """A backup takes over the bodies of the one before."""
+    """Take a backup, which reuses the bodies of the previous one unless `full` is set."""
     if not it.cluster.serves:
         return False
     made = await it.backups.create(it.cluster, full=full)
     it.has_backup(made)
-    it.tell(f"{it.named(made.id)} is made{f', on {it.named(made.parent)}' if made.parent else ''}")
+    it.tell(f"{it.named(made.id)} is taken{based_on}")
     return True
 
 
 async def full_backup(it: History, chance: Random) -> bool:
-    """One that takes over nothing."""
+    """Take a full backup, which reuses no data from earlier backups."""
     return await backup(it, chance, full=True)
 
 
 async def archive(it: History, _chance: Random) -> bool:
-    """`backup stream` runs from now on, or is started again."""
+    """Start or restart `backup stream`."""
     if not it.cluster.serves:
         return False
     it.stream = it.backups.stream(it.cluster, it.streamed.append, it.took)
@@ -330,7 +334,7 @@ async def archive(it: History, _chance: Random) -> bool:
 
 
 async def restore(it: History, chance: Random, *, keep_new: bool = False) -> bool:
-    """An account in its place, to the newest state or to a time."""
+    """Restore an account in place, to the newest state or to a point in time."""
     account = chance.choice(ACCOUNTS)
     at_ms = _time(it, chance)
     if "" not in it.promised or not it.cluster.serves:
@@ -355,7 +359,7 @@ async def restore(it: History, chance: Random, *, keep_new: bool = False) -> boo
 
 
 def _why(then: Picture, before: Picture, found: Picture) -> Kind:
-    """Which promise --keep-new broke, the worst first."""
+    """Return the most serious guarantee that a restore with --keep-new violated."""
     if then.mails.keys() - found.mails.keys():
         return Kind.RESTORED
     if before.mails.keys() - found.mails.keys():
@@ -364,12 +368,12 @@ def _why(then: Picture, before: Picture, found: Picture) -> Kind:
 
 
 async def restore_keeping(it: History, chance: Random) -> bool:
-    """The same with --keep-new."""
+    """Restore an account in place with --keep-new."""
     return await restore(it, chance, keep_new=True)
 
 
 async def restore_lost(it: History, chance: Random) -> bool:
-    """What the last forced recovery lost comes back, and all else stays as it is."""
+    """Restore the messages lost in the last forced recovery, leaving all others unchanged."""
     if it.before_recovery is None or not it.cluster.serves:
         return False
     account = chance.choice(ACCOUNTS)
@@ -379,7 +383,7 @@ async def restore_lost(it: History, chance: Random) -> bool:
         return False
     it.tell(f"restore account {account} --before-recovery")
     before = it.past.now.accounts[account]
-    # What this history had and has no more was deleted by its owner.
+    # Messages that this history once had were deleted by their owner and must not be restored.
     lost = then[account].mails.keys() - it.past.ever_had(account)
     came = await it.restore(account, chance, at_ms=None, before_recovery=True)
     found = it.past.now.accounts[account]
@@ -391,7 +395,7 @@ async def restore_lost(it: History, chance: Random) -> bool:
 
 
 async def restore_beside(it: History, chance: Random) -> bool:
-    """An account into another one."""
+    """Restore an account into a new account."""
     account, at_ms = chance.choice(ACCOUNTS), _time(it, chance)
     if "" not in it.promised or not it.cluster.serves:
         return False
@@ -412,18 +416,18 @@ async def restore_beside(it: History, chance: Random) -> bool:
 
 
 async def restore_all(it: History, chance: Random) -> bool:
-    """The whole cluster into another one; it breaks off, takes mail, and is run again."""
+    """Restore the cluster into a new one; it may be interrupted, receive mail and be rerun."""
     if "" not in it.promised:
         return False
     then = it.compare_backup(None)
     it.others += 1
     new = Cluster(f"cluster-b{it.others}", it.folder, it.clock, chance, size=1)
     breaks_off = chance.choice((0, chance.randrange(1, 40)))
-    it.tell("restore cluster into a new one")
+    it.tell("restore cluster into a new cluster")
     ended = await it.restore_all(new, breaks_off)
     came = await it.mail_for_all(new) if chance.random() < 0.7 or not ended else {}
     if came or not ended:
-        it.tell("restore cluster, run again")
+        it.tell("restore cluster again")
         await it.restore_all(new, 0)
     assert new.leader is not None
     wanted = {
@@ -439,7 +443,7 @@ async def restore_all(it: History, chance: Random) -> bool:
 
 
 def _time(it: History, chance: Random) -> int | None:
-    """None: the newest state."""
+    """Choose a restore time at random. None stands for the newest state."""
     history = chance.choice(it.past.histories)
     return chance.choice((None, None, chance.choice(history[len(history) // 2 :]).clock_ms))
 
@@ -448,7 +452,7 @@ def _when(it: History, at_ms: int | None) -> str:
     return "" if at_ms is None else f" --at {it.when(at_ms)}"
 
 
-CLIENTS: Final[Mapping[str, tuple[Step, int]]] = {  # and how often
+CLIENTS: Final[Mapping[str, tuple[Step, int]]] = {  # each step with its relative weight
     "delivery": (delivery, 8),
     "old mail": (old_mail, 3),
     "filing": (filing, 2),
@@ -483,7 +487,7 @@ STEPS: Final[Mapping[str, Step]] = {
 
 
 async def happens(it: History, name: str, chance: Random) -> None:
-    """A step by its name, some time after the one before, and counted if it did anything."""
+    """Advance the clock, run the named step, and count the step if it had an effect."""
     it.clock.pass_ms(chance.choice((1, 1000, MINUTE_MS, 60 * MINUTE_MS)) * chance.randrange(1, 10))
     it.counts.events[name] += 1
     if not await STEPS[name](it, chance):

@@ -1,5 +1,6 @@
-"""Random histories of two and three disasters, MAILRAFT_DISASTERS of them, and known faults that
-they have to find when those are brought back.
+"""Random histories that combine several disasters, and mutants that those histories must find.
+
+MAILRAFT_DISASTERS sets the number of histories.
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ print(*run(draw_plan(7)).story, sep="\\n")
 
 
 def test_acknowledged_mail_is_accounted_for() -> None:
-    """After crashes, damage, lost majorities, backups and restores in any order every mail is there
-    with its bytes, or was lost as the rules say; backups give what they should; nothing that a
-    client knows a mail by stands for another.
+    """Acknowledged messages survive any order of crashes, damage, backups and restores.
+
+    Every message is intact unless a forced recovery after a lost majority was allowed to lose it.
+    Backups restore the expected state, and no identifier of a message is reused.
     """
     for seed in range(SEEDS):
         found = run(draw_plan(seed))
@@ -35,13 +37,13 @@ def test_acknowledged_mail_is_accounted_for() -> None:
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.what)
-def test_a_known_fault_is_found(mutant: Mutant) -> None:
-    """Each fault that there was shows within few histories of the events that lead to it."""
+def test_reintroduced_bug_is_found(mutant: Mutant) -> None:
+    """Each former bug is exposed within a few histories of the events that trigger it."""
     assert find(mutant, MUTANT_SEEDS) is not None
 
 
-def test_same_seed_same_story_in_another_process() -> None:
-    """A history is its seed: a fault can be looked at again anywhere."""
+def test_same_seed_gives_same_history_in_another_process() -> None:
+    """A history depends only on its seed, so that a failure can be reproduced anywhere."""
     asked = [sys.executable, "-c", TELLS]
     paths = os.pathsep.join(filter(None, sys.path))
     stories = [
