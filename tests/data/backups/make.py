@@ -1,11 +1,11 @@
 """Generate the backup stores in this directory with the code of an earlier release.
 
-   python tests/data/backups/make.py 0.3.0 CHECKOUT    # a checkout of that release
+    python tests/data/backups/make.py 0.3.0 CHECKOUT    # a checkout of that release
 
 This script imports the modules of that release, so it uses their old names. The stores of a release
 are never regenerated.
 
- plain       a full backup, incremental backups, and the archived log that follows them
+  plain       a full backup, incremental backups, and the archived log that follows them
   forced      the majority was lost with three messages and another replica was forced; the
               release kept archiving and based the next backup on the previous one
   forced-one  the same as `forced`, with one lost message
@@ -21,11 +21,11 @@ VERSION, CHECKOUT = sys.argv[1], Path(sys.argv[2]).resolve()
 HERE, SCRATCH = Path(__file__).parent, Path("build") / "old-backups" / VERSION
 
 # Arrange the release's directories as an installation would, ahead of this tree on sys.path.
-ROOMS = {name: CHECKOUT / name for name in ("node", "router", "client", "cluster")}
-ROOMS |= {name: CHECKOUT / "proto" / "mailraft" / name for name in ("v1", "internal", "wire")}
+PACKAGES = {name: CHECKOUT / name for name in ("node", "router", "client", "cluster")}
+PACKAGES |= {name: CHECKOUT / "proto" / "mailraft" / name for name in ("v1", "internal", "wire")}
 (SCRATCH / "tree" / "mailraft").mkdir(parents=True)
-for room, place in ROOMS.items():
-    (SCRATCH / "tree" / "mailraft" / room).symlink_to(place)
+for package, source in PACKAGES.items():
+    (SCRATCH / "tree" / "mailraft" / package).symlink_to(source)
 sys.path[:0] = [str(SCRATCH / "tree"), str(CHECKOUT / "tests" / "support")]
 
 from backed_up_shard import CLUSTER, GROUP, BackedUpShard, delivery  # noqa: E402
@@ -34,7 +34,10 @@ from mailraft.cluster.backup.chunks import ShardWriter  # noqa: E402
 from mailraft.cluster.backup.manifest import Manifest  # noqa: E402
 from mailraft.cluster.backup.store import Folder  # noqa: E402
 from mailraft.internal.v1 import record_pb2  # noqa: E402
-from mailraft.node.common.interfaces import (  # noqa: E402
+from mailraft.node.consensus.messages import entry_to_wire  # noqa: E402
+from mailraft.node.engine import keys  # noqa: E402
+from mailraft.node.engine.snapshot import rows_of  # noqa: E402
+from mailraft.node.interfaces import (  # noqa: E402
     AppendEntries,
     ApplyWrite,
     Entry,
@@ -43,13 +46,10 @@ from mailraft.node.common.interfaces import (  # noqa: E402
     Proposal,
     SaveHardState,
 )
-from mailraft.node.consensus.messages import entry_to_wire  # noqa: E402
-from mailraft.node.engine import keys  # noqa: E402
-from mailraft.node.engine.snapshot import rows_of  # noqa: E402
 from mailraft.wire import bodies  # noqa: E402
 
 
-def mail(number: int) -> bytes:
+def build_message(number: int) -> bytes:
     """Return a message whose content and size are unique to `number`."""
     return b"Subject: %d\r\n\r\n" % number + random.Random(number).randbytes(600 + number)
 
@@ -71,10 +71,13 @@ class Shard(BackedUpShard):
         self.entries.append(entry)
         self.term = entry.term
 
-    def mail(self, *numbers: int) -> None:
+    def deliver_numbered(self, *numbers: int) -> None:
         """Deliver one message per number, using the number as its time in milliseconds."""
         for number in numbers:
-            command, packed = delivery("alice", mail(number), number), bodies.pack(mail(number))
+            command, packed = (
+                delivery("alice", build_message(number), number),
+                bodies.pack(build_message(number)),
+            )
             payload, own = self._machine.encode([Proposal(command, (packed,))])
             last = self.engine.load(GROUP).last_index
             self.put(Entry(last + 1, self.term, EntryKind.COMMAND, payload, own))
@@ -96,7 +99,7 @@ class Shard(BackedUpShard):
         return int(record_pb2.ClockRecord.FromString(row).clock_ms)
 
 
-class Written:
+class StoreWriter:
     """A backup store to which backups and archived log segments are written."""
 
     def __init__(self, name: str) -> None:
@@ -111,7 +114,7 @@ class Written:
         for pack in source.packs():
             for key, value in rows_of(pack):
                 writer.add(pack.family, key, value)
-        made = Manifest(
+        manifest = Manifest(
             id=f"b-{number}",
             cluster_id=CLUSTER,
             release=VERSION,
@@ -128,9 +131,9 @@ class Written:
             },
             shards=(writer.finish(),),
         )
-        self._store.put(made.name, made.encode())
-        self._at = self._at or made.shards[0].index
-        return made
+        self._store.put(manifest.name, manifest.encode())
+        self._at = self._at or manifest.shards[0].index
+        return manifest
 
     def stream(self, shard: Shard) -> None:
         """Archive the entries after the last archived index, as the release's stream does."""
@@ -145,11 +148,11 @@ def write(name: str, lost: int) -> None:
     `lost` is how many of the first eight messages the forced replica lacks. With 0, no replica is
     forced.
     """
-    store, one = Written(name), Shard(SCRATCH / f"{name}-one")
+    store, one = StoreWriter(name), Shard(SCRATCH / f"{name}-one")
     one.create("alice")
-    one.mail(1, 2, 3)
+    one.deliver_numbered(1, 2, 3)
     first = store.backup(one, 1)
-    one.mail(4, 5, 6, 7, 8)
+    one.deliver_numbered(4, 5, 6, 7, 8)
     store.stream(one)
     second = store.backup(one, 2, first)
     other = one
@@ -158,10 +161,10 @@ def write(name: str, lost: int) -> None:
         for entry in one.entries[:-lost]:
             other.put(entry)
         other.force()
-    other.mail(*range(101, 106))
+    other.deliver_numbered(*range(101, 106))
     store.stream(other)
     store.backup(other, 3, second)
-    other.mail(106, 107, 108)
+    other.deliver_numbered(106, 107, 108)
     store.stream(other)
 
 

@@ -313,6 +313,7 @@ async def backup(it: History, _chance: Random, *, full: bool = False) -> bool:
         return False
     made = await it.backups.create(it.cluster, full=full)
     it.has_backup(made)
+    based_on = f", based on {it.named(made.parent)}" if made.parent else ""
     it.tell(f"{it.named(made.id)} is taken{based_on}")
     return True
 
