@@ -1,17 +1,13 @@
-"""mailraft beside what a user would pick instead, on the same work: `make compare`.
+"""Compares mailraft with alternative systems (peers) on the same workloads.
 
-run.py         options, and turns: one slice of each peer after the other
-rows.py        the rows of the table and their aims
-alone.py       rows that no slice shows: failover, restart, size, bytes to the device
-interface.py   what a peer is: servers, and a client with works
-mailraft_peer.py, other_tree.py, etcd.py, postgres.py, nats_jetstream.py, dovecot.py   a peer each
-worker.py      the process that holds one peer's client
-results.py     what a run is asked for, and what it has found
-report.py      the tables, in Markdown
+run.py parses the options and measures the peers in rotation, one timed slice at a time. rows.py
+defines the rows of the table, and standalone.py measures those that need their own procedure.
+interface.py defines a peer, and each peer has its own module. worker.py runs a peer's client,
+results.py holds the results, and report.py formats them.
 
-Equal for all: fsync on, an answer only when a majority has the mail on disk (Dovecot: its one
-node), three replicas, plain text on loopback, the same mails, and one client process with uvloop
-and one connection pool. All servers are up all the time. Who begins a round changes; before a
-slice and after it everything that is dirty is written, so that it counts where it belongs. What
-differs, each peer's module says.
+All systems run with fsync, three replicas and majority acknowledgement (Dovecot has one node),
+without TLS on loopback. They receive the same messages from one client process with uvloop and one
+connection pool. All servers run throughout, and the first peer changes in each round. Dirty pages
+are flushed before and after each slice, so that writes are attributed to the right peer. Each
+peer's module describes what differs.
 """

@@ -1,7 +1,4 @@
-"""Rows that slices of a work do not show: bytes to the device, router, TLS, failover, restart.
-
-Each answers samples by row and peer.
-"""
+"""Measurements with their own procedure: disk writes, router, TLS, failover and restart."""
 
 from __future__ import annotations
 
@@ -29,7 +26,7 @@ from mailraft.cluster.process.log_level import LogLevel
 DEADLINE_S = 60.0
 REST_S = 2.0
 READY_POLL_S = 0.02
-# Of the store that is restarted: bytes of mail first, then small messages up to the number.
+# The store for the restart test is filled with corpus messages first, then with small messages.
 APPENDERS = 12
 MAILS_PER_APPEND = 100
 FILL_S_MAX = 420.0
@@ -40,7 +37,7 @@ STORED = ("*.sst", "*.blob")
 
 @asynccontextmanager
 async def running(server: Server, folder: Path) -> AsyncIterator[Worker]:
-    """A server beside or instead of those of the slices, and its client; nothing large is there."""
+    """Start an additional server and its client, without the large mailbox."""
     worker = Worker(server.name)
     try:
         await server.start(make_folder(folder))
@@ -52,7 +49,7 @@ async def running(server: Server, folder: Path) -> AsyncIterator[Worker]:
 
 
 async def device(server: Server, worker: Worker, folder: Path, scale: Scale) -> list[float]:
-    """Bytes written by a byte of mail: bulk deliveries, then wait until nothing is written."""
+    """Measure the bytes written to disk per message byte, including compaction."""
     found: list[float] = []
     for _ in range(scale.device_rounds):
         before = await _at_rest(server, folder)
@@ -64,15 +61,15 @@ async def device(server: Server, worker: Worker, folder: Path, scale: Scale) -> 
 
 
 async def _at_rest(server: Server, folder: Path) -> int | None:
-    """Bytes that the device has written once nothing is put off any more."""
+    """Wait for deferred writes, then return the total bytes written to the device."""
     await server.settle()
     if not await disk.settled(folder):
-        print("  the device does not come to rest: others write to it, and are counted, too")
+        print("  the device is not becoming idle; writes of other processes are counted too")
     return disk.written_bytes(folder)
 
 
 async def router(server: MailraftServer, scale: Scale) -> Found:
-    """Deliveries one at a time, direct and through the router by turns, call by call."""
+    """Measure the latency that the router adds, alternating direct and routed deliveries."""
     target, mail = server.cluster.router_address, mails.load()
     direct_ms: list[float] = []
     routed_ms: list[float] = []
@@ -91,7 +88,7 @@ async def router(server: MailraftServer, scale: Scale) -> Found:
 
 
 async def tls(plain: Worker, folder: Path, scale: Scale) -> Found:
-    """A cluster with TLS beside the one without, by turns."""
+    """Measure a cluster with TLS and a cluster without TLS alternately."""
     server = MailraftServer("mailraft-tls", tls=True)
     found: Found = {"tls128": {OURS: [], "plain": []}, "tls1": {OURS: [], "plain": []}}
     async with running(server, folder / server.name) as worker:
@@ -105,7 +102,7 @@ async def tls(plain: Worker, folder: Path, scale: Scale) -> Found:
 
 
 async def failovers(ours: MailraftServer, etcd: EtcdServer | None, scale: Scale) -> Found:
-    """A leader of each by turns; seconds until the next write is acknowledged."""
+    """Kill each system's leader repeatedly, and time the next acknowledged write."""
     found: dict[str, list[float]] = {OURS: []}
     cluster = ours.cluster
     async with cluster.client(deadline_s=failover.DEADLINE_S) as client:
@@ -120,7 +117,7 @@ async def failovers(ours: MailraftServer, etcd: EtcdServer | None, scale: Scale)
 
 
 async def stored(folder: Path, scale: Scale) -> Found:
-    """A cluster that is filled: what a byte of mail takes, and how long a node's restart takes."""
+    """Fill a cluster, then measure the stored bytes per message byte and the restart time."""
     options = LocalOptions(shards=SHARDS, insecure=True, log_level=LogLevel.WARNING)
     found: Found = {"size": {OURS: []}, "restart": {OURS: []}}
     async with LocalCluster(folder, options) as cluster:
@@ -130,7 +127,7 @@ async def stored(folder: Path, scale: Scale) -> Found:
                 await client.create_account(account_of(mailbox))
             filling = _Filling(client)
             mail_bytes, count = await filling.mail(scale.stored_bytes)
-            # What was in memory only, and in its log, is in tables once a node was started again.
+            # A restart flushes the memtables and the write-ahead log into SST files.
             node = cluster.nodes[0]
             await _restart(cluster, client, node)
             await disk.settled(folder)
@@ -145,12 +142,12 @@ async def stored(folder: Path, scale: Scale) -> Found:
 
 def _stored_bytes(data: Path) -> int:
     found = sum(path.stat().st_size for each in STORED for path in data.rglob(each))
-    assert found > 0, "nothing is in tables"
+    assert found > 0, "the node has no SST or blob files"
     return found
 
 
 class _Filling:
-    """Messages in large appends: what is stored is the same as by deliveries."""
+    """Fills a cluster with large appends, which store the same data as deliveries."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
@@ -158,7 +155,7 @@ class _Filling:
         self._appends = 0
 
     async def mail(self, least_bytes: int) -> tuple[int, int]:
-        """At least so many bytes of mail; answers bytes and messages."""
+        """Append at least `least_bytes` of corpus messages, and return their size and count."""
         done_bytes = count = 0
 
         async def call(_: int) -> int:
@@ -173,7 +170,7 @@ class _Filling:
         return done_bytes, count
 
     async def small(self, least: int) -> None:
-        """At least so many small messages."""
+        """Append at least `least` small messages."""
         number = 0
 
         async def call(_: int) -> int:
@@ -189,7 +186,7 @@ class _Filling:
         await self._all(call, least)
 
     async def _all(self, call: Callable[[int], Awaitable[int]], units: int) -> None:
-        """Raises TimeoutError when it takes too long."""
+        """Repeat `call` until `units` are done. Raise TimeoutError after FILL_S_MAX."""
         async with asyncio.timeout(FILL_S_MAX):
             await run_units(Work(APPENDERS, call), units, (MailraftError,))
 
@@ -199,9 +196,7 @@ class _Filling:
 
 
 async def _restart(cluster: LocalCluster, client: AsyncClient, node: int) -> float:
-    """Seconds from the start of a node's process until it is ready and each of its replicas has
-    served a linearizable read.
-    """
+    """Restart a node, and return the seconds until each replica has served a linearizable read."""
     accounts: dict[int, str] = {}
     for mailbox in range(MAILBOXES):
         place = await client.locate(account_of(mailbox))
@@ -217,7 +212,7 @@ async def _restart(cluster: LocalCluster, client: AsyncClient, node: int) -> flo
     began_s = time.monotonic()
     cluster.start(node)
     await _wait_ready(cluster.metrics_address(f"n{node}"))
-    # A new client: one that was connected before waits longer and longer until it tries again.
+    # Use a new client, because an existing one would still be in its reconnect backoff.
     async with cluster.client(deadline_s=DEADLINE_S) as new:
         reads = [_served(new, accounts[shard], replica) for shard, replica in replicas.items()]
         await asyncio.gather(*reads)
@@ -228,7 +223,7 @@ async def _restart(cluster: LocalCluster, client: AsyncClient, node: int) -> flo
 
 
 async def _served(client: AsyncClient, account: str, replica: int) -> None:
-    """Until the replica itself has served a linearizable read."""
+    """Wait until the given replica has served a linearizable read."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             try:
@@ -245,7 +240,7 @@ async def _served(client: AsyncClient, account: str, replica: int) -> None:
 
 
 async def _wait_ready(address: str) -> None:
-    """Until /readyz says so."""
+    """Wait until the /readyz endpoint at `address` returns status 200."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             if await _ready(address):

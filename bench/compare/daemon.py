@@ -1,4 +1,4 @@
-"""A server of another project as a child process: started, watched, ended by its own pid."""
+"""Runs a third-party server as a child process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ READY_POLL_S = 0.05
 
 
 class Daemon:
-    """One process with a log. user: whom it runs as if this is root; stop: how it is asked to."""
+    """A child process with a log file.
+
+    If the parent is root, the child runs as `user`. `stop` is the signal for a graceful shutdown.
+    """
 
     def __init__(
         self,
@@ -37,8 +40,8 @@ class Daemon:
         return self._process.pid
 
     def start(self) -> None:
-        """Not ready when this returns. It ends when this process does, in whatever way."""
-        # Not by preexec_fn: it forks this process, which gRPC and its threads take badly.
+        """Start the process without waiting for readiness. It is stopped if its parent exits."""
+        # preexec_fn is avoided because it forks this process, which is unsafe with gRPC's threads.
         prefix = ["setpriv", "--pdeathsig", self._stop.name.removeprefix("SIG")]
         if self._user:
             prefix += ["--reuid", self._user, "--regid", self._user, "--init-groups"]
@@ -53,18 +56,18 @@ class Daemon:
             )
 
     def kill_soon(self) -> None:
-        """SIGKILL without waiting until it is gone; `kill` it before it is started again."""
+        """Send SIGKILL without waiting. Call `kill` before starting the process again."""
         if self._process is not None:
             self._process.kill()
 
     def kill(self) -> None:
-        """SIGKILL; returns when it is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
 
     async def stop(self) -> None:
-        """Ask, then kill."""
+        """Stop the process gracefully, and kill it if it does not exit in time."""
         if self._process is None:
             return
         self._process.send_signal(self._stop)
@@ -74,14 +77,14 @@ class Daemon:
             self.kill()
 
     def check_running(self) -> None:
-        """Raises RuntimeError with the end of its log if it has ended."""
+        """Raise RuntimeError with the last log lines if the process has exited."""
         if self._process is not None and self._process.poll() is not None:
             tail = self._log.read_text("utf-8", "replace").splitlines()[-12:]
-            raise RuntimeError(f"{self._command[0]} has ended:\n" + "\n".join(tail))
+            raise RuntimeError(f"{self._command[0]} has exited:\n" + "\n".join(tail))
 
 
 async def ready(daemons: Sequence[Daemon], check: Callable[[], Awaitable[bool]]) -> None:
-    """Wait until the check says so; it may raise OSError until then."""
+    """Wait until `check` returns True. An OSError from `check` means not ready yet."""
     until = time.monotonic() + READY_DEADLINE_S
     while True:
         for daemon in daemons:
@@ -90,14 +93,14 @@ async def ready(daemons: Sequence[Daemon], check: Callable[[], Awaitable[bool]])
             if await check():
                 return
         except OSError:
-            pass  # nobody listens yet
+            pass  # The server is not listening yet.
         if time.monotonic() > until:
             raise RuntimeError(f"not ready after {READY_DEADLINE_S:.0f} s")
         await asyncio.sleep(READY_POLL_S)
 
 
 async def finished(command: Sequence[str], log: Path, *, user: str = "") -> None:
-    """Run a command to its end; RuntimeError when it fails."""
+    """Run a command to completion, and raise RuntimeError if it fails."""
     step = Daemon(command, log, user=user)
     step.start()
     assert step._process is not None
@@ -107,13 +110,13 @@ async def finished(command: Sequence[str], log: Path, *, user: str = "") -> None
 
 
 def make_folder(path: Path) -> Path:
-    """That servers which run as somebody else can enter."""
+    """Create a directory that servers running as another user can enter."""
     path.mkdir(mode=0o711)
-    path.chmod(0o711)  # whatever the umask
+    path.chmod(0o711)  # mkdir applies the umask.
     return path
 
 
 def own(folder: Path, user: str) -> None:
-    """Give it to a user, if this is root."""
+    """Change the owner of a directory to `user` if this process runs as root."""
     if os.geteuid() == 0:
         shutil.chown(folder, user, user)

@@ -1,4 +1,4 @@
-"""What reaches the disk: sectors written to a device."""
+"""Measures the bytes that are written to a block device."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from pathlib import Path
 SECTOR_BYTES = 512
 SECTORS_WRITTEN = 6  # the seventh field of /sys/block/*/stat
 QUIET_BYTES_PER_S = 256 * 1024
-QUIET_FOR = 3  # looks, a second apart
+QUIET_FOR = 3  # The number of consecutive idle samples, taken one second apart.
 SETTLE_MAX_S = 20.0
 
 
 def written_bytes(folder: Path) -> int | None:
-    """Bytes written to the device below the folder since boot, all that was dirty included.
+    """Flush dirty pages and return the bytes written to the directory's device since boot.
 
-    None where the file system has no block device of its own (tmpfs, overlay). Sectors, since
-    /proc/PID/io counts what a process dirties, not what reaches the disk.
+    Return None if the file system has no block device (tmpfs, overlay). Sectors are counted because
+    /proc/PID/io reports dirtied pages, not actual disk writes.
     """
     device = folder.stat().st_dev
     path = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
@@ -29,7 +29,7 @@ def written_bytes(folder: Path) -> int | None:
 
 
 async def settled(folder: Path) -> bool:
-    """Wait until nothing is written any more: compaction is done. False: it went on."""
+    """Wait until the device is idle after compaction. Return False on timeout."""
     until = time.monotonic() + SETTLE_MAX_S
     before, quiet = written_bytes(folder), 0
     while before is not None and quiet < QUIET_FOR:

@@ -1,7 +1,7 @@
-"""Dovecot: LMTP to deliver and IMAP to read, mdbox; one node, not replicated.
+"""The Dovecot peer: one unreplicated node with mdbox, written by LMTP and read by IMAP.
 
-Connections stay open, and a get is of the mailbox that its connection has selected. Keyword
-changes are not flushed. Mail is parsed when it is first looked at; that cache is warm here.
+Connections stay open, and each reads its selected mailbox. Flag changes are not flushed. Dovecot
+parses a message on first access, and that cache is warm here.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from mailraft.cluster.ops.local.ports import choose as choose_ports
 
 LARGE = "large"
 MAIL_USER = "mail"
-# Connections. Not swept here.
+# Numbers of connections. They have not been tuned.
 SENDERS, READERS = 16, 8
-# Of the rows that give Dovecot as many as we have tasks.
+# Numbers of connections for the rows in which Dovecot gets one per mailraft task.
 MANY_SENDERS, MANY_READERS = 64, 32
 LINE_BYTES_MAX = 1024 * 1024
 IDLE_S_MAX = 60.0
@@ -84,7 +84,7 @@ service anvil {{
 
 
 class DovecotServer:
-    """One node on loopback, with Debian's Dovecot."""
+    """Runs Debian's Dovecot on loopback."""
 
     name, title = "dovecot", "Dovecot, LMTP and IMAP, mdbox, 1 node"
     version_command: Sequence[str] = ("dovecot", "--version")
@@ -96,7 +96,7 @@ class DovecotServer:
     def missing(self) -> str:
         if not (shutil.which("dovecot") and Path("/usr/lib/dovecot/lmtp").exists()):
             return "dovecot-imapd dovecot-lmtpd"
-        return "" if os.geteuid() == 0 else "root, which its processes change their user from"
+        return "" if os.geteuid() == 0 else "root privileges, which Dovecot needs to switch users"
 
     async def start(self, folder: Path) -> None:
         own(make_folder(folder / "mail"), MAIL_USER)
@@ -119,7 +119,7 @@ class DovecotServer:
             await self._server.stop()
 
     async def settle(self) -> None:
-        """Kernel buffers are all it leaves behind."""
+        """Do nothing, because Dovecot defers no writes beyond the kernel's buffers."""
 
     @property
     def address(self) -> Address:
@@ -130,7 +130,7 @@ class DovecotServer:
 
 
 class Lmtp:
-    """One connection (RFC 2033), commands pipelined."""
+    """An LMTP client connection (RFC 2033) that pipelines commands."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
@@ -145,7 +145,7 @@ class Lmtp:
         return found
 
     async def send(self, raw: bytes, to: Sequence[str]) -> None:
-        """Raises ValueError unless each recipient has it."""
+        """Deliver a message, and raise ValueError unless it is accepted for every recipient."""
         self.used_s = time.monotonic()
         lines = [b"MAIL FROM:<compare@example.org>"]
         lines += [b"RCPT TO:<%s@example.org>" % each.encode() for each in to]
@@ -170,7 +170,7 @@ class Lmtp:
 
 
 class Imap:
-    """One connection (RFC 3501) with a mailbox selected, a command at a time."""
+    """An IMAP client connection (RFC 3501) with INBOX selected."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
@@ -189,7 +189,7 @@ class Imap:
         return found
 
     async def ask(self, command: str) -> tuple[list[bytes], list[bytes]]:
-        """Untagged lines, and the literals in them. Raises ValueError unless it says OK."""
+        """Run a command and return its untagged lines and literals, or raise ValueError."""
         self.used_s = time.monotonic()
         self._writer.write(f"a {command}\r\n".encode())
         lines: list[bytes] = []
@@ -210,7 +210,10 @@ class Imap:
 
 
 def _usable(connection: Lmtp | Imap | None) -> bool:
-    """Closes one that Dovecot may have ended by now: it does so after five minutes."""
+    """Return whether a connection can be reused, and close it if it was idle for too long.
+
+    Dovecot disconnects idle clients after five minutes.
+    """
     if connection is not None and time.monotonic() > connection.used_s + IDLE_S_MAX:
         connection.close()
         return False
@@ -218,7 +221,7 @@ def _usable(connection: Lmtp | Imap | None) -> bool:
 
 
 class DovecotClient:
-    """LMTP connections to deliver, IMAP connections to read; opened when first needed."""
+    """The Dovecot benchmark client, which opens LMTP and IMAP connections on demand."""
 
     errors: tuple[type[Exception], ...] = (ValueError, OSError)
 
@@ -235,7 +238,7 @@ class DovecotClient:
         }
         self._mails = mails.Mails(mails.load(), MAILBOXES)
         self._address: Address = {}
-        # By task.
+        # Connections are keyed by task number.
         self._senders: dict[int, Lmtp] = {}
         self._readers: dict[int, Imap] = {}
         self._large_readers: dict[int, Imap] = {}
@@ -246,7 +249,7 @@ class DovecotClient:
         if large_mailbox:
             await run_units(Work(SENDERS, self._deliver_large), large_mailbox, self.errors)
             reader = await self._reader(self._large_readers, 0, LARGE)
-            await reader.ask(f"FETCH 1:* {SUMMARY}")  # now its cache has them
+            await reader.ask(f"FETCH 1:* {SUMMARY}")  # This warms Dovecot's cache.
 
     async def close(self) -> None:
         for sender in self._senders.values():

@@ -1,8 +1,8 @@
-"""etcd: three members; a mail is a key.
+"""The etcd peer: three members that store each message under one key.
 
-There are no mailboxes, UIDs, change feed, quota or request ids, and nothing is compressed. Single
-deliveries are Puts, bulk is Txns of 100 Puts. The client knows the leader. Pages are keys only,
-serializable, of all members in turns.
+There are no mailboxes, UIDs, change feed, quota, request IDs or compression. A single delivery is a
+Put, and a bulk delivery is a Txn of 100 Puts. The client knows the leader. Pages are serializable
+key-only reads, sent to the members in rotation.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ QUOTA_BYTES = 8 * 1024**3
 DEADLINE_S = 20.0
 TRY_S, PAUSE_S = 0.1, 0.005
 LARGE = b"large/"
-# Txns in flight: more did not help.
+# The number of transactions in flight. More do not increase the throughput.
 TXNS = 10
 
 pb: Any = grpc.protos("bench/compare/etcd.proto")
@@ -43,7 +43,7 @@ def keys_of(mailbox: int) -> bytes:
 
 
 class Calls:
-    """The calls of one member."""
+    """The gRPC methods of one etcd member."""
 
     def __init__(self, target: str) -> None:
         options = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
@@ -62,7 +62,7 @@ class Calls:
 
 
 class EtcdServer:
-    """Three members on loopback, with Debian's etcd."""
+    """Runs three members of Debian's etcd on loopback."""
 
     name, title = "etcd", "etcd, 3 members"
     version_command: Sequence[str] = ("etcd", "--version")
@@ -107,13 +107,13 @@ class EtcdServer:
         await asyncio.gather(*(member.stop() for member in self.members))
 
     async def settle(self) -> None:
-        """It puts nothing off for longer than 100 ms."""
+        """Do nothing, because etcd defers no write for more than 100 ms."""
 
     async def fail_over(self) -> float:
-        """Seconds from SIGKILL of the leader until a write is acknowledged; all run again then.
+        """Kill the leader, and return the seconds until a write is acknowledged.
 
-        The write is tried at the members that are left, again as soon as one of them refuses it or
-        says nothing for 100 ms, which is the best that a client can do.
+        The write is retried on the remaining members after each error or 100 ms of silence, which
+        is the best that a client can do. The killed member is restarted afterwards.
         """
         leader = await leader_of(self.targets)
         assert leader is not None
@@ -161,7 +161,7 @@ class EtcdServer:
 
 
 async def leader_of(targets: Sequence[str]) -> int | None:
-    """Which of them leads; None: they know of none."""
+    """Return the index of the leader in `targets`, or None if there is no leader."""
     for number, target in enumerate(targets):
         calls = Calls(target)
         try:
@@ -176,7 +176,7 @@ async def leader_of(targets: Sequence[str]) -> int | None:
 
 
 class EtcdClient:
-    """Writes and linearizable reads go to the leader, serializable reads to all in turns."""
+    """The etcd benchmark client. Only serializable reads go to followers."""
 
     errors: tuple[type[Exception], ...] = (grpc.aio.AioRpcError,)
 
@@ -253,7 +253,7 @@ class EtcdClient:
         return 1
 
     async def _page(self, _: int) -> int:
-        """Keys only, of any member: the least that a page can be."""
+        """Read one page of keys from the next member, which is etcd's cheapest listing."""
         self._turn += 1
         first = self._large[random.randrange(len(self._large) - PAGE)]
         request = pb.RangeRequest(

@@ -1,4 +1,4 @@
-"""What a peer is: servers that are started and measured, and a client with works."""
+"""The interface of a compared system (a peer): its servers and its client."""
 
 from __future__ import annotations
 
@@ -10,48 +10,51 @@ from bench.harness import Work
 
 MAILBOXES = 64
 BATCH = 100
-# Of a page, and of the mailbox that pages are read from.
+# The number of messages in one page of a listing.
 PAGE = 50
-# Recipients of one message.
+# The number of recipients per message in the fan-out workload.
 FAN_OUT = 20
 
-Address = Mapping[str, Any]  # as JSON carries it
+Address = Mapping[str, Any]  # It must be serializable as JSON.
 
 
 class Client(Protocol):
-    """In the worker process: one peer's client. `works` by the names of rows; a call that ends in
-    one of `errors` failed, which is counted.
+    """The client of a compared system, which runs in a worker process.
+
+    `works` maps names to workloads. A call that raises one of `errors` is counted as failed.
     """
 
     works: Mapping[str, Work]
     errors: tuple[type[Exception], ...]
 
     async def open(self, address: Address, large_mailbox: int) -> None:
-        """Connect, and fill what reads need: each mail once, and a mailbox of that many."""
+        """Connect, store each corpus message once, and fill a mailbox of `large_mailbox`
+        messages.
+        """
 
     async def close(self) -> None: ...
 
 
 class Server(Protocol):
-    """In the measuring process: the servers of one peer, children of this process."""
+    """The servers of a compared system, which are children of the measuring process."""
 
     name: str
     title: str
     version_command: Sequence[str]
 
     def missing(self) -> str:
-        """What is not installed; empty: it can run."""
+        """Return the missing prerequisites, or an empty string if the server can run."""
 
     async def start(self, folder: Path) -> None:
-        """In a new folder; returns when it serves."""
+        """Start the servers in a new directory, and wait until they accept requests."""
 
     async def stop(self) -> None: ...
 
     async def settle(self) -> None:
-        """Have it do now what it put off, so that it is not counted as another's."""
+        """Complete deferred writes now, so that they are not attributed to another system."""
 
     @property
     def address(self) -> Address: ...
 
     def pids(self) -> Sequence[int]:
-        """Of its processes; children of these count, too."""
+        """Return the process IDs of the servers. Their descendants are measured too."""

@@ -1,10 +1,11 @@
-"""mailraft: three nodes and a router, by its own client.
+"""The mailraft peer: three nodes, a router and the Python client.
 
-There are three shards, so that each node leads one. Nodes parse each mail as it comes in, and
-keep counters, MODSEQ, change feed, quota and request ids. The client compresses bodies, which
-costs it and saves the servers; `deliver()` calls travel together by themselves (the row
-deliver128c has the peers' calls coalesced in the same way). Pages have envelopes, at SESSION;
-gets verify the mail's SHA-256.
+Each node leads one of three shards. Nodes parse each message and maintain counters, MODSEQ, the
+change feed, quota and request IDs. The client compresses bodies and batches concurrent deliveries;
+the row deliver128c batches the other systems' calls likewise. Pages contain envelopes and are read
+at SESSION. Fetches verify the SHA-256 hash.
+
+This module also runs under other releases of mailraft, so it may use only released names.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ FLAGGED = "$flagged"
 
 
 class MailraftServer:
-    """The cluster of `mailraft up`, in plain text unless tls."""
+    """Runs the cluster of `mailraft up`, with TLS only if `tls` is set."""
 
     title = "mailraft, 3 nodes"
     version_command: Sequence[str] = ()
@@ -51,7 +52,7 @@ class MailraftServer:
             await self._cluster.stop()
 
     async def settle(self) -> None:
-        """Compaction is waited for."""
+        """Do nothing, because the caller waits for compaction by observing the disk."""
 
     @property
     def cluster(self) -> LocalCluster:
@@ -72,7 +73,7 @@ def account_of(mailbox: int) -> str:
 
 
 class MailraftClient:
-    """One AsyncClient; writes at QUORUM."""
+    """The mailraft benchmark client, which uses one AsyncClient and writes at QUORUM."""
 
     errors: tuple[type[Exception], ...] = (MailraftError,)
 
@@ -109,7 +110,7 @@ class MailraftClient:
             await self._turn_pages(large_mailbox)
 
     async def _turn_pages(self, size: int) -> None:
-        """Remember where each page of the large mailbox begins."""
+        """Record the page token of each page of the large mailbox."""
         token = ""
         for _ in range(size // PAGE - 1):
             page = await self.client.list_messages(LARGE, page_size=PAGE, page_token=token)
@@ -153,7 +154,7 @@ class MailraftClient:
         return 1
 
     async def _page(self, _: int) -> int:
-        """Summaries: who, what, when, keywords, sizes."""
+        """List one page of envelopes from the large mailbox."""
         page = await self.client.list_messages(
             LARGE,
             page_size=PAGE,

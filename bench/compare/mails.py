@@ -1,4 +1,4 @@
-"""The mail that every peer gets: of the corpus beside the checkout, else of tests/data."""
+"""The messages that every peer receives, from the shared corpus or else from tests/data."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ LEAST_BYTES, MOST_BYTES = 1024, 16 * 1024
 
 
 def load() -> list[bytes]:
-    """Mails of 1 to 16 KiB with CRLF, as they travel, in a fixed order."""
+    """Return the corpus messages of 1 to 16 KiB, with CRLF line endings, in a fixed order."""
     place = next(each for each in PLACES if each.exists())
     whole = (_crlf(message.raw) for message in corpus.Corpus(place))
     return [raw for raw in whole if LEAST_BYTES <= len(raw) <= MOST_BYTES]
 
 
 def mean_bytes() -> float:
-    """Of the mails as `Mails` gives them."""
+    """Return the mean size of the benchmark messages, including the added header field."""
     return mean(len(raw) + len(_FIRST_LINE % 10_000) for raw in load())
 
 
@@ -29,7 +29,7 @@ def _crlf(raw: bytes) -> bytes:
 
 
 class Mails:
-    """The mails again and again, each with a mailbox. The numbers never repeat."""
+    """An endless source of unique messages that are spread evenly over the mailboxes."""
 
     def __init__(self, mails: list[bytes], mailboxes: int) -> None:
         self.count = len(mails)
@@ -37,9 +37,9 @@ class Mails:
         self._number = 0
 
     def next(self) -> tuple[int, int, bytes]:
-        """Its number, a mailbox, the bytes."""
+        """Return the next message's sequence number, mailbox number and content."""
         number = self._number
         self._number += 1
-        # The first line makes each a mail of its own, as another hop would.
+        # An additional Received field makes each message unique.
         raw = _FIRST_LINE % number + self._mails[number % self.count]
         return number, number % self._mailboxes, raw

@@ -1,7 +1,7 @@
-"""mailraft of another checkout as a peer: make compare AGAINST=TREE.
+"""Another mailraft checkout as a peer, for `make compare AGAINST=TREE`.
 
-Did a change make it faster? TREE has a .venv of its own (`make venv`). This module runs in it with
-that tree's mailraft: it starts a cluster, tells where it is, and ends when its standard input does.
+TREE needs its own .venv (`make venv`). This module runs under that tree's interpreter, starts a
+cluster, prints its address, and exits when standard input is closed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from bench.figures import ROOT
 
 
 class OtherTree:
-    """The cluster of that process."""
+    """Runs a cluster from another mailraft checkout in a child process."""
 
     name = "there"
 
@@ -52,7 +52,7 @@ class OtherTree:
             await self._process.wait()
 
     async def settle(self) -> None:
-        """Compaction is waited for."""
+        """Do nothing, because the caller waits for compaction by observing the disk."""
 
     def pids(self) -> Sequence[int]:
         assert self._process is not None

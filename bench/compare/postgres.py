@@ -1,8 +1,8 @@
-"""PostgreSQL: a primary, and two standbys of which one must have flushed; a mail is a row.
+"""The PostgreSQL peer: a primary and two standbys, one of which must flush each commit.
 
-The row has mailbox, UID, flags, size and body. The client picks the UIDs, nobody parses the mail.
-Reads are of the primary, which after a partition may not be it any more. Pages have UID, flags,
-size.
+A message is a row with mailbox, UID, flags, size and body. The client assigns UIDs, and messages
+are not parsed. Reads go to the primary, which may be stale after a partition. Pages contain UID,
+flags and size.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Row = tuple[int, int, int, bytes]  # mailbox, UID, size, body
 BINARIES = Path("/usr/lib/postgresql/15/bin")
 USER = "postgres"
 STANDBYS = ("s1", "s2")
-# Connections. Not swept here.
+# The number of connections has not been tuned.
 CONNECTIONS = 32
 DEADLINE_S = 20.0
 LARGE = MAILBOXES
@@ -66,7 +66,7 @@ FLAG = "UPDATE mail SET flags = flags # 1 WHERE mailbox = $1 AND uid = $2"
 
 
 class PostgresServer:
-    """Three servers on loopback, with Debian's PostgreSQL 15; fsync on."""
+    """Runs three servers of Debian's PostgreSQL 15 on loopback, with fsync."""
 
     name, title = "postgres", "PostgreSQL 15, two standbys, ANY 1"
     version_command: Sequence[str] = (str(BINARIES / "postgres"), "--version")
@@ -79,7 +79,7 @@ class PostgresServer:
         return "" if (BINARIES / "postgres").exists() else "postgresql-15"
 
     async def start(self, folder: Path) -> None:
-        own(folder, USER)  # it refuses to run as root
+        own(folder, USER)  # PostgreSQL does not run as root.
         ports = choose_ports(1 + len(STANDBYS))
         self._port = ports[0]
         primary = folder / "primary"
@@ -101,7 +101,7 @@ class PostgresServer:
     async def _launch(self, folder: Path, name: str, port: int) -> None:
         options = [f"-c{key}={value}" for key, value in {**SETTINGS, "port": port}.items()]
         command = [str(BINARIES / "postgres"), "-D", str(folder / name), *options]
-        # SIGINT: a fast shutdown, which does not wait for clients.
+        # SIGINT requests a fast shutdown, which does not wait for clients.
         server = Daemon(command, folder / f"{name}.log", user=USER, stop=signal.SIGINT)
         server.start()
         self._servers.append(server)
@@ -110,7 +110,7 @@ class PostgresServer:
             try:
                 connection = await asyncpg.connect(host="127.0.0.1", port=port, user=USER)
             except asyncpg.PostgresError:
-                return False  # it starts up
+                return False  # The server is still starting.
             await connection.close()
             return True
 
@@ -128,7 +128,7 @@ class PostgresServer:
         return bool(count == len(STANDBYS))
 
     async def stop(self) -> None:
-        for server in reversed(self._servers):  # standbys first: nobody waits for them
+        for server in reversed(self._servers):  # The standbys are stopped before the primary.
             await server.stop()
 
     async def settle(self) -> None:
@@ -145,7 +145,7 @@ class PostgresServer:
 
 
 class PostgresClient:
-    """Connections that are taken in turns; statements are prepared."""
+    """The PostgreSQL benchmark client, with a connection pool and prepared statements."""
 
     errors: tuple[type[Exception], ...] = (asyncpg.PostgresError, OSError)
 
@@ -164,7 +164,7 @@ class PostgresClient:
         self._large = 0
         self._all: list[Any] = []
         self._idle: list[dict[str, Any]] = []
-        # In turns: who comes first is served first, which a pool of asyncpg's does not promise.
+        # The semaphore serves tasks in arrival order, which asyncpg's pool does not guarantee.
         self._turns = asyncio.Semaphore(CONNECTIONS)
         self._together: Lane[Row, None] = Lane(self._send, items_max=BATCH)
 

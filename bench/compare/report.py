@@ -1,4 +1,4 @@
-"""The tables of one run, in Markdown: all of them, and those that docs/figures.md shows."""
+"""Formats the results of a comparison as Markdown tables."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ NAMES = {
     "plain": "plain text",
 }
 NOTHING = "–"
-# They store what they are given, and know nothing of mail.
+# These systems store opaque bytes and do not parse messages.
 OPAQUE = ("etcd", "postgres", "nats")
 
 
 def keep(rows: Sequence[Row], results: Results) -> None:
-    """All that is known so far, in build/compare.md."""
+    """Write the results so far to build/compare.md."""
     folder = figures.ROOT / "build"
     folder.mkdir(exist_ok=True)
     (folder / "compare.md").write_text(markdown(rows, results), "utf-8")
 
 
 def publish(rows: Sequence[Row], results: Results) -> None:
-    """Replace the section of the documentation."""
+    """Replace the comparison section of docs/figures.md."""
     figures.write("compare", list(section(rows, results)))
 
 
 def section(rows: Sequence[Row], results: Results) -> Iterator[str]:
-    """All figures, then the aims."""
+    """Yield the lines of the comparison section: all figures, then the ratios."""
     yield from _head(results)
     yield figures_table(rows, results.samples, (OURS, *PEERS))
     yield from (f"Not measured: {name}: {why}\n" for name, why in results.failed.items())
@@ -71,12 +71,16 @@ def _head(results: Results) -> Iterator[str]:
 def markdown(rows: Sequence[Row], results: Results) -> str:
     parts = (
         *_head(results),
-        *([] if results.scale == Scale() else ["**A quick run, too short to judge by.**\n"]),
+        *(
+            []
+            if results.scale == Scale()
+            else ["**This was a quick run, which is too short to be reliable.**\n"]
+        ),
         "Aims; *reached* is the ratio to the peer, or our own figure where none is named:\n",
         aims_table(rows, results.samples),
         *(f"Not measured: {name}: {why}\n" for name, why in results.failed.items()),
         figures_table(rows, results.samples, NAMES),
-        "CPU is of all processes of a system. Device bytes are what the disk wrote meanwhile:\n",
+        "CPU time covers all processes of a system. Disk bytes are measured at the device:\n",
         costs_table(results.slices),
     )
     return "\n".join(parts)
@@ -97,7 +101,7 @@ def aims_table(rows: Sequence[Row], samples: Samples) -> str:
 
 
 def ratios(rows: Sequence[Row], samples: Samples) -> Iterator[str]:
-    """Ours by the other tree's, if there is one, with the rounds that differ most."""
+    """Yield each row's ratio to the other checkout, with its range over the rounds."""
     for row in rows:
         found = samples.get(row.name, {})
         if OURS in found and "there" in found:
@@ -112,9 +116,9 @@ def _met(verdict: Verdict) -> str:
 
 
 def figures_table(rows: Sequence[Row], samples: Samples, peers: Iterable[str]) -> str:
-    """One line a row, one column a peer that has a figure in any.
+    """Return a table with one line per row and one column per measured peer.
 
-    What else a row compares ours with stands in brackets.
+    Any other baseline of a row is shown in parentheses after mailraft's figure.
     """
     there = [name for name in peers if any(name in found for found in samples.values())]
     lines = (
@@ -137,16 +141,22 @@ def _shown(row: Row, samples: Sequence[float] | None) -> str:
 
 
 def costs_table(slices: Mapping[str, Mapping[str, Sequence[Slice]]]) -> str:
-    """Of every work and peer, medians of its slices."""
+    """Return a table of the median costs for each workload and peer."""
     heads = (
-        *("work, peer", "per second (slowest, fastest)", "p50", "p99", "server CPU s of 1,000"),
-        *("device bytes of one", "client, of a core", "calls failed"),
+        *(
+            "workload, peer",
+            "per second (slowest, fastest)",
+            "p50",
+            "p99",
+            "server CPU s per 1,000",
+        ),
+        *("disk bytes per unit", "client CPU, cores", "calls failed"),
     )
     lines = (
         (f"{name}, {NAMES[peer]}", *_costs(each))
         for name, found in slices.items()
         for peer, each in found.items()
-        if each  # its client may have failed in the first
+        if each  # The client may have failed in its first slice.
     )
     return "\n".join(figures.table(heads, lines)) + "\n"
 

@@ -1,4 +1,4 @@
-"""What a run is asked for, and what it has found so far."""
+"""The parameters and the results of a comparison run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Found = dict[str, dict[str, list[float]]]
 
 @dataclass(frozen=True, slots=True)
 class Slice:
-    """Some seconds of a work, and what they cost. written_bytes: None where it cannot be told."""
+    """One timed run of a workload and its costs. `written_bytes` is None if it is unknown."""
 
     done: Done
     server_cpu_s: float
@@ -29,14 +29,14 @@ class Slice:
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """How much of everything: of a whole run, or of a quick one."""
+    """The sizes, durations and repetition counts of a comparison run."""
 
     rounds: int = 3
     slice_s: float = 5.0
     large_mailbox: int = 10_000
     device_rounds: int = 2
     device_mails: int = 40_000
-    calls: int = 400  # of the router's row
+    calls: int = 400  # The number of deliveries that measure the router's latency.
     failovers: int = 20
     stored_bytes: int = 1_000_000_000
     stored_messages: int = 1_000_000
@@ -59,8 +59,10 @@ QUICK = Scale(
 
 @dataclass(slots=True)
 class Results:
-    """What was measured so far. slices: by work and peer; peers: what ran, by its name; failed:
-    rows that could not be measured, and why.
+    """The results of a comparison run so far.
+
+    `slices` is keyed by workload and peer. `peers` maps each peer's name to its description.
+    `failed` maps each failed measurement to its error.
     """
 
     scale: Scale

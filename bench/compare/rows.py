@@ -1,4 +1,4 @@
-"""The rows of the comparison and their aims; what a ratio is, and whether an aim is met. Pure."""
+"""The rows of the comparison table, and the calculation of their ratios."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bench.harness import percentile
 OURS: Final = "mailraft"
 PEERS: Final = ("etcd", "postgres", "nats", "dovecot")
 
-# Row, then peer: one sample a round. Samples of one round were taken one after the other.
+# Samples by row and peer, one per round. The samples of a round were taken consecutively.
 Samples = Mapping[str, Mapping[str, Sequence[float]]]
 
 
@@ -31,9 +31,11 @@ class Aim:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One row. work, figure: of rows that slices of a work show; digits: after the point.
+    """One row of the comparison table.
 
-    share: of a round's samples, which is told: the median, or 0.95.
+    `baseline` is the peer with which mailraft is compared. `figure` extracts the value from a timed
+    run of the workload `work`. `digits` is the number of decimal places, and `share` is the
+    reported quantile.
     """
 
     name: str
@@ -47,12 +49,14 @@ class Row:
     others: tuple[str, ...] = PEERS
 
     def told(self, samples: Sequence[float]) -> float:
-        """The one figure of a peer."""
+        """Return the row's quantile of a peer's samples."""
         return median(samples) if self.share == 0.5 else percentile(samples, self.share)
 
     def ratio(self, ours: Sequence[float], theirs: Sequence[float]) -> float:
-        """Ours by theirs. Of medians it is the median of the rounds' ratios, since what else the
-        machine did in a round met both alike.
+        """Return mailraft's figure divided by the peer's.
+
+        For medians this is the median of the per-round ratios, because background load affects both
+        systems in a round alike.
         """
         if self.share == 0.5 and len(ours) == len(theirs):
             return median(mine / other for mine, other in zip(ours, theirs, strict=True))

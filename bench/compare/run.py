@@ -1,7 +1,7 @@
-"""mailraft beside etcd, PostgreSQL, NATS and Dovecot: make compare.
+"""Compare mailraft with etcd, PostgreSQL, NATS and Dovecot.
 
-Every server and client is up, and one slice of each peer follows the other, row by row. What there
-is so far goes to build/compare.md; a whole run also writes its section of docs/figures.md.
+All servers run throughout, and each workload is measured on the peers in rotation. Partial results
+are written to build/compare.md. A full run also updates docs/figures.md.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ from bench.compare.worker import Worker
 from bench.harness import cpu_s
 
 WARM_UP_S = 1.0
-# The last part takes at most a quarter of an hour, and all of them 45 minutes.
+# No measurement starts later than this, so that the run ends within 45 minutes.
 START_BEFORE_S = 1_680.0
 VERSION_DEADLINE_S = 10.0
 
 
 def servers() -> list[Server]:
-    """Of all peers, ours first."""
+    """Return the servers of all peers, starting with mailraft."""
     return [MailraftServer(), EtcdServer(), PostgresServer(), NatsServer(), DovecotServer()]
 
 
 class Run:
-    """`tell` is called after each part with what there is so far."""
+    """One comparison run, which reports its results to a callback after each measurement."""
 
     def __init__(
         self,
@@ -63,10 +63,10 @@ class Run:
         self._began_s = time.monotonic()
 
     async def everything(self) -> Results:
-        """All rows. One that fails is told, and the others go on."""
+        """Measure all rows. A failed measurement is recorded and does not stop the others."""
         async with AsyncExitStack() as stack:
             await self._start(stack)
-            # While little is stored: behind gigabytes etcd takes half a minute to start again.
+            # Failover is measured first, because etcd restarts slowly once it holds gigabytes.
             await self._alone("failover")
             works = dict.fromkeys(row.work for row in self._rows.values() if row.work)
             for name in works:
@@ -83,7 +83,7 @@ class Run:
         print(f"{name}, at {time.monotonic() - self._began_s:.0f} s", flush=True)
         try:
             if time.monotonic() > self._began_s + START_BEFORE_S:
-                raise TimeoutError("no time was left")
+                raise TimeoutError("the time limit of the run was reached")
             self.results.samples.update(await measure())
         except Exception as error:  # noqa: BLE001  # half an hour of other rows is worth having
             traceback.print_exc()
@@ -101,10 +101,10 @@ class Run:
             await worker.start(server.address, large)
             version = await asyncio.to_thread(_version, server.version_command)
             self.results.peers[name] = f"{server.title} ({version})" if version else server.title
-            print(f"{name} is up and filled: {time.monotonic() - began_s:.0f} s", flush=True)
+            print(f"{name} is running and filled: {time.monotonic() - began_s:.0f} s", flush=True)
 
     async def _slices(self, name: str) -> Found:
-        """Each round one slice of each peer; who begins changes."""
+        """Measure a workload on every peer in each round, rotating the first peer."""
         peers = [peer for peer in self._servers if name in self._workers[peer].works]
         for peer in peers:
             await self._workers[peer].run(name, min(WARM_UP_S, self._scale.slice_s))
@@ -138,7 +138,7 @@ class Run:
         return measured
 
     async def _alone(self, *parts: str) -> None:
-        """Rows for which all peers are up, and that slices do not show."""
+        """Run the named measurements that have their own procedure and need running peers."""
         ours, etcd = self._servers[OURS], self._servers.get("etcd")
         assert isinstance(ours, MailraftServer)
         assert etcd is None or isinstance(etcd, EtcdServer)
@@ -149,11 +149,11 @@ class Run:
             "tls": lambda: alone.tls(workers[OURS], folder, scale),
         }
         for name in parts:
-            if any(row.startswith(name) for row in self._rows):  # tls: of tls1 and tls128
+            if any(row.startswith(name) for row in self._rows):  # "tls" selects tls1 and tls128.
                 await self._part(name, measures[name])
 
     async def _device(self) -> Found:
-        """Each peer with no other up and nothing stored: what is written is its own."""
+        """Measure the disk writes of each peer while it is empty and no other peer runs."""
         found: dict[str, list[float]] = {}
         for name, known in self._servers.items():
             if "bulk" not in self._workers[name].works or isinstance(known, OtherTree):
@@ -165,7 +165,7 @@ class Run:
 
 
 def _version(command: Sequence[str]) -> str:
-    """The first line that a program says of itself."""
+    """Run a version command and return the first line of its output."""
     if not command:
         return ""
     said = subprocess.run(
@@ -176,24 +176,24 @@ def _version(command: Sequence[str]) -> str:
 
 def options(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="bench compare", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="about 5 minutes, less of everything")
-    parser.add_argument("--only", default="", help="peers, with commas; mailraft is always there")
+    parser.add_argument("--quick", action="store_true", help="run a reduced comparison (5 minutes)")
+    parser.add_argument("--only", default="", help="comma-separated peers besides mailraft")
     parser.add_argument("--rows", default="", help=", ".join(row.name for row in ROWS))
     parser.add_argument(
-        "--against", type=Path, help="another checkout of mailraft, in place of peers"
+        "--against", type=Path, help="compare with another mailraft checkout instead of the peers"
     )
-    parser.add_argument("--dir", type=Path, default=None, help="where the servers keep their data")
+    parser.add_argument("--dir", type=Path, default=None, help="data directory for the servers")
     return parser.parse_args(arguments)
 
 
 def main(arguments: Sequence[str]) -> int:
-    """1 if a row could not be measured."""
+    """Run the comparison, and return 1 if a row could not be measured."""
     asked = options(arguments)
     only, chosen = (set(filter(None, each.split(","))) for each in (asked.only, asked.rows))
     known = servers()
     unknown = chosen - {row.name for row in ROWS} | only - {each.name for each in known}
     if unknown:
-        print(f"there is no {', '.join(sorted(unknown))}", file=sys.stderr)
+        print(f"unknown row or peer: {', '.join(sorted(unknown))}", file=sys.stderr)
         return 2
     if asked.against:
         known = [known[0], OtherTree(asked.against)]
@@ -201,7 +201,7 @@ def main(arguments: Sequence[str]) -> int:
         known = [each for each in known if each.name in {OURS, *only}]
     for server in known:
         if missing := server.missing():
-            print(f"left out: {server.title}, for lack of {missing} (make compare-deps)")
+            print(f"skipped {server.title}, which requires {missing} (make compare-deps)")
     peers = [server for server in known if not server.missing()]
     rows = [row for row in ROWS if not chosen or row.name in chosen]
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)

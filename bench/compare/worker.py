@@ -1,7 +1,8 @@
-"""The process that holds one peer's client: python -m bench.compare.worker PEER.
+"""The process that runs one peer's client: python -m bench.compare.worker PEER.
 
-It reads a request a line and answers with one: {"open": ADDRESS, "large_mailbox": N}, {"run": WORK,
-"seconds": S}, {"units": N, "of": WORK}. It ends when its standard input does.
+It reads one JSON request per line and writes one response per line until standard input is closed.
+The requests are {"open": ADDRESS, "large_mailbox": N}, {"run": WORK, "seconds": S} and {"units": N,
+"of": WORK}.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import uvloop
 from bench.compare.interface import Address, Client
 from bench.harness import Done, run, run_units
 
-# Where each peer's client is; a worker imports only its own.
+# The module and class of each peer's client. A worker imports only its own.
 CLIENTS = {
     "mailraft": ("mailraft_peer", "MailraftClient"),
     "mailraft-tls": ("mailraft_peer", "MailraftClient"),
@@ -37,7 +38,7 @@ STOP_DEADLINE_S = 10.0
 
 
 class Worker:
-    """Such a process, seen from the one that measures."""
+    """The parent's handle of a worker process that runs one peer's client."""
 
     def __init__(self, peer: str) -> None:
         self._peer = peer
@@ -45,9 +46,11 @@ class Worker:
         self.works: list[str] = []
 
     async def start(self, address: Address, large_mailbox: int) -> Self:
-        """Returns when the client is connected and has what reads need."""
+        """Start the worker, and wait until its client has stored the data for the read
+        workloads.
+        """
         self._process = await asyncio.create_subprocess_exec(
-            # Of another tree's mailraft, its own Python.
+            # The client of another checkout runs under that checkout's interpreter.
             *(address.get("python", sys.executable), "-m", "bench.compare.worker", self._peer),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -60,7 +63,7 @@ class Worker:
         return Done(**await self._ask({"run": name, "seconds": seconds}))
 
     async def run_units(self, name: str, units: int) -> int:
-        """How many were done."""
+        """Run a workload for at least `units` units, and return the number completed."""
         return int((await self._ask({"units": units, "of": name}))["units"])
 
     async def stop(self) -> None:
@@ -82,7 +85,7 @@ class Worker:
         process.stdin.write(json.dumps(request).encode() + b"\n")
         line = await process.stdout.readline()
         if not line:
-            raise RuntimeError(f"the client of {self._peer} has ended: see above")
+            raise RuntimeError(f"the {self._peer} client has exited; see its output above")
         answer = json.loads(line)
         if "error" in answer:
             raise RuntimeError(f"the client of {self._peer}: {answer['error']}")
@@ -90,9 +93,9 @@ class Worker:
 
 
 async def serve(client: Client) -> None:
-    """Answer requests until standard input ends."""
+    """Serve the parent's requests until standard input is closed."""
     answers = os.fdopen(os.dup(1), "w", buffering=1)
-    os.dup2(2, 1)  # what a library prints is no answer
+    os.dup2(2, 1)  # Output from libraries must not be mistaken for a response.
     while line := await asyncio.to_thread(sys.stdin.readline):
         try:
             answer = await _answer(client, json.loads(line))
@@ -106,7 +109,7 @@ async def serve(client: Client) -> None:
 async def _answer(client: Client, request: dict[str, Any]) -> dict[str, Any]:
     if "open" in request:
         await client.open(request["open"], request["large_mailbox"])
-        gc.freeze()  # what is there now stays: the collector need not look at it again
+        gc.freeze()  # Exclude the long-lived objects from garbage collection.
         return {"works": list(client.works)}
     if "run" in request:
         chosen = client.works[request["run"]]
