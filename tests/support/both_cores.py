@@ -65,8 +65,11 @@ def _check_results(made, _core, reply):
         assert result == (b"" if answer.HasField("refusal") else right)
 
 
-async def _go_on():
-    """Replace the event loop yield with a no-op."""
+class _UnlimitedTimeSlice:
+    """A time slice that never expires, so that the comparison runs without interruption."""
+
+    async def give_way(self):
+        """Return without yielding to the event loop."""
 
 
 def _said(part):
@@ -92,7 +95,7 @@ async def _check_parts(made, asked, call):
         )
 
     node = SimpleNamespace(cluster=cluster, replica_for_account=replica_for_account)
-    at_once = SimpleNamespace(node=node, step=SimpleNamespace(give_way=_go_on))
+    at_once = SimpleNamespace(node=node, step=_UnlimitedTimeSlice())
     right = [
         each for mail in asked for each in await parts.parts_of(mail, content.Budget(), at_once)
     ]
