@@ -79,9 +79,9 @@ class Structures:
 
         def opened(number: int) -> bytes:
             part = row.parts[number]
-            reading = asyncio.run_coroutine_threadsafe(stored(part), loop)
+            future = asyncio.run_coroutine_threadsafe(stored(part), loop)
             try:
-                packed = reading.result(READ_TIMEOUT_S)
+                packed = future.result(READ_TIMEOUT_S)
             except TimeoutError:
                 raise errors.OverloadedError(
                     "timed out reading a large message because the node is busy"

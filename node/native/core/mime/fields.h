@@ -8,8 +8,8 @@
 namespace mime {
 
 // These are lower than Python's limits, so the fast path never has to truncate anything.
-constexpr size_t HEADER_MAX_BYTES = 64 * 1024, LINES_MAX = 2'000, VALUE_MAX_BYTES = 2'048;
-constexpr int PARAMETERS_MAX = 16;
+constexpr size_t FAST_HEADER_BYTES = 64 * 1024, FAST_LINES = 2'000, FAST_VALUE_BYTES = 2'048;
+constexpr int FAST_PARAMETERS = 16;
 
 enum Field {
   FROM, SENDER, REPLY_TO, TO, CC, BCC, IN_REPLY_TO, REFERENCES, MESSAGE_ID, SUBJECT, DATE,
@@ -41,7 +41,7 @@ inline Header read_header(Bytes part) {
     if (!number) is_crlf = has_cr;
     line.remove_suffix(has_cr);
     require(has_cr == is_crlf && line.find('\r') == NOT_FOUND && line.find('\0') == NOT_FOUND);
-    require(number < LINES_MAX && part.size() - from.rest.size() < HEADER_MAX_BYTES);
+    require(number < FAST_LINES && part.size() - from.rest.size() < FAST_HEADER_BYTES);
     if (line.empty()) break;
     if (number && is_blank(line.front())) {
       if (value) *value += line;
@@ -67,7 +67,7 @@ struct Value {
 inline Value split_value(const Header& header, Field field) {
   if (!header.has(field)) return {};
   Cursor from{header.values[field].front()};
-  require(from.rest.size() <= VALUE_MAX_BYTES && all(from.rest, is_printable));
+  require(from.rest.size() <= FAST_VALUE_BYTES && all(from.rest, is_printable));
   Bytes kind = strip(from.take_until(";"), is_blank);
   require(kind.find_first_of("(\" \t") == NOT_FOUND);
   return {to_lower(kind), from.rest};
@@ -83,7 +83,7 @@ inline bool skip_equals(Cursor& from) {
 inline Bytes find_boundary(Bytes parameters) {
   Cursor from{parameters};
   for (int count = 0;; count++) {
-    require(count < PARAMETERS_MAX && from.skip(";"));
+    require(count < FAST_PARAMETERS && from.skip(";"));
     from.take_while(is_blank);
     Bytes name = from.take_until(" \t=;\"");
     require(!name.empty() && skip_equals(from));

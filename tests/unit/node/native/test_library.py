@@ -31,7 +31,7 @@ def test_its_limits_are_those_of_python():
     modules += (bodies, content, validate)
     python = {name.lstrip("_"): value for each in modules for name, value in vars(each).items()}
     source = "".join(each.read_text("utf-8") for each in PATH.parent.rglob("*.h"))
-    found = re.findall(r"^constexpr \w+ (?!USUAL)(\w+) = ([\d']+);", source, re.MULTILINE)
+    found = re.findall(r"^constexpr \w+ (?!FAST_)(\w+) = ([\d']+);", source, re.MULTILINE)
     assert len(found) > 25
     assert {name: int(value.replace("'", "")) for name, value in found}.items() <= python.items()
 
