@@ -1,7 +1,9 @@
-"""A real Prometheus (Debian's package) scrapes a real cluster: `make alerts`.
+"""Tests in which Prometheus (from Debian) scrapes a real cluster.
 
-The dashboard's queries run there; and with a node gone, a slow disk, and a leader that flaps, the
-right alert fires.
+Run them with `make alerts`.
+
+They run the dashboard's queries and check that a dead node, a slow disk and a flapping leader each
+fire the right alert.
 """
 
 from __future__ import annotations
@@ -34,18 +36,20 @@ FIRES_WITHIN_S = 120.0
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(shutil.which("prometheus") is None, reason="Debian's package prometheus"),
+    pytest.mark.skipif(
+        shutil.which("prometheus") is None, reason="the Debian package prometheus is not installed"
+    ),
 ]
 
 
 class Prometheus:
-    """As it is asked over HTTP."""
+    """A client for the Prometheus HTTP API."""
 
     def __init__(self, address: str) -> None:
         self._address = address
 
     def ask(self, path: str, **parameters: str) -> Any:
-        """What the API answers. Raises OSError for a query that it refuses."""
+        """Call an API endpoint and return its data. Raise OSError if the query is rejected."""
         url = f"http://{self._address}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
         with urllib.request.urlopen(url, timeout=10) as answer:
             told = json.load(answer)
@@ -53,7 +57,7 @@ class Prometheus:
         return told["data"]
 
     def firing(self) -> set[tuple[str, str]]:
-        """Alerts that fire: name, and its instance or else its shard."""
+        """Return the name and the instance, or else the shard, of each firing alert."""
         alerts = [each for each in self.ask("alerts")["alerts"] if each["state"] == "firing"]
         labels = [each["labels"] for each in alerts]
         return {
@@ -61,7 +65,7 @@ class Prometheus:
         }
 
     async def fires(self, *wanted: tuple[str, str]) -> None:
-        """Wait until these fire."""
+        """Wait until all the given alerts fire."""
         fired: set[tuple[str, str]] = set()
         with suppress(TimeoutError):
             async with asyncio.timeout(FIRES_WITHIN_S):
@@ -69,12 +73,12 @@ class Prometheus:
                     await asyncio.sleep(1.0)
                     fired = await asyncio.to_thread(self.firing)
         assert set(wanted) <= fired
-        print(f"fires: {sorted(fired)}")
+        print(f"firing: {sorted(fired)}")
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
-    """Three nodes, whose disks can be made slow, and a router; mail comes in all the time."""
+    """Yield a cluster under continuous delivery load whose three nodes have disk failpoints."""
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", ArmedChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(nodes=3, shards=2)) as running:
         await running.wait_ready()
@@ -97,7 +101,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 @contextmanager
 def prometheus(cluster: LocalCluster, folder: Path) -> Iterator[Prometheus]:
-    """One that scrapes every process of the cluster."""
+    """Run a Prometheus server that scrapes every process of the cluster."""
     folder.mkdir()
     targets = [cluster.metrics_address(name) for name in ("n1", "n2", "n3", "router")]
     config = {
@@ -105,7 +109,7 @@ def prometheus(cluster: LocalCluster, folder: Path) -> Iterator[Prometheus]:
         "rule_files": [str(RULES)],
         "scrape_configs": [{"job_name": "mailraft", "static_configs": [{"targets": targets}]}],
     }
-    (folder / "prometheus.yml").write_text(json.dumps(config), "utf-8")  # JSON is YAML too
+    (folder / "prometheus.yml").write_text(json.dumps(config), "utf-8")  # JSON is valid YAML.
     address = f"{ports.LOOPBACK}:{ports.choose(1)[0]}"
     with (folder / "log").open("wb") as log:
         process = subprocess.Popen(
@@ -126,7 +130,7 @@ def prometheus(cluster: LocalCluster, folder: Path) -> Iterator[Prometheus]:
 
 
 async def test_alerts_and_dashboard(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Quiet while all is well; then each cause fires its alert."""
+    """A healthy cluster fires no alert, and each injected fault fires its own alert."""
     at = cluster.metrics_address
     with prometheus(cluster, tmp_path / "prometheus") as told:
         await asyncio.sleep(QUIET_S)
@@ -134,7 +138,7 @@ async def test_alerts_and_dashboard(cluster: LocalCluster, tmp_path: Path) -> No
         empty = [
             query for query in dashboard.queries() if not told.ask("query", query=query)["result"]
         ]
-        print(f"{len(dashboard.queries())} queries of the dashboard, without a series: {empty}")
+        print(f"{len(dashboard.queries())} dashboard queries; these return no series: {empty}")
         assert len(empty) < len(dashboard.queries()) / 4
 
         await flap(cluster, 1)
@@ -158,7 +162,7 @@ async def test_alerts_and_dashboard(cluster: LocalCluster, tmp_path: Path) -> No
 
 
 async def flap(cluster: LocalCluster, shard: int) -> None:
-    """Leadership of a shard goes to and fro."""
+    """Transfer the leadership of a shard repeatedly."""
     async with Operator(cluster.router_address, cluster.credentials()) as operator:
         for _ in range(8):
             with suppress(errors.MailraftError):

@@ -1,4 +1,4 @@
-"""Backups of real clusters under load: `make backup` (docs/backup.md)."""
+"""Backup and restore tests on real clusters under load (`make backup`, docs/backup.md)."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(900)]
 
 SEED = 7
 ACCOUNTS, SHARDS = 16, 4
-PAUSE_S, LONG_PAUSE_S = 0.02, 0.1  # between two steps of an account, on average
+PAUSE_S, LONG_PAUSE_S = 0.02, 0.1  # These are the mean pauses between an account's operations.
 LOAD_S = 45.0
 TIMES = 20
-ACKED_MIN, OVERLAPPING_MIN = 1_000, 100  # else it shows nothing (docs/backup.md)
+ACKED_MIN, OVERLAPPING_MIN = 1_000, 100  # A smaller run is inconclusive (docs/backup.md).
 RECOVERY_POINT_S_MAX = 60.0
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Where backups go."""
+    """Return the directory of the backup store."""
     return tmp_path / "store"
 
 
 @asynccontextmanager
 async def loaded(client: AsyncClient, count: int, pause_s: float) -> AsyncIterator[list[Recorded]]:
-    """Accounts that are used for as long as the block runs."""
+    """Yield accounts that receive random recorded operations while the block runs."""
     chance = random.Random(SEED)
     accounts = [
         Recorded(client, f"user-{number}", random.Random(chance.random()))
@@ -60,7 +60,7 @@ async def loaded(client: AsyncClient, count: int, pause_s: float) -> AsyncIterat
 
 
 def reached_ms(folder: Path) -> dict[int, int]:
-    """Up to when each shard is archived."""
+    """Return the time up to which each shard has been archived."""
     if not folder.is_dir() or not any(folder.glob("clusters/*/head")):
         return {}
     store = Folder(folder)
@@ -68,14 +68,14 @@ def reached_ms(folder: Path) -> dict[int, int]:
 
 
 async def until_archived(folder: Path, time_ms: int) -> None:
-    """Wait until every shard is."""
+    """Wait until every shard has been archived up to the given time."""
     async with asyncio.timeout(60):
         while min(reached_ms(folder).values(), default=0) < time_ms:  # noqa: ASYNC110  # no event
             await asyncio.sleep(0.2)
 
 
 async def test_three_nodes_destroyed_and_restored_into_five(tmp_path: Path, folder: Path) -> None:
-    """Everything that was acknowledged before the recovery point is there, as it was."""
+    """A restore into a new cluster contains every write acknowledged before the recovery point."""
     options = LocalOptions(nodes=3, shards=SHARDS)
     async with LocalCluster(tmp_path / "three", options) as three:
         await three.wait_ready()
@@ -95,7 +95,7 @@ async def test_three_nodes_destroyed_and_restored_into_five(tmp_path: Path, fold
             destroyed_ms = now_ms()
     shutil.rmtree(tmp_path / "three")
     acked = sum(len(each.steps) for each in accounts)
-    assert acked >= ACKED_MIN, f"void: {acked} steps"
+    assert acked >= ACKED_MIN, f"inconclusive: only {acked} steps"
     point_ms = min(reached_ms(folder).values())
     behind_s = (destroyed_ms - point_ms) / 1000
     print(await commands.run("backup", "verify", "--store", str(folder)), end="")
@@ -108,7 +108,7 @@ async def test_three_nodes_destroyed_and_restored_into_five(tmp_path: Path, fold
         async with five.client(deadline_s=30) as client:
             for each in accounts:
                 now = await shown(client, each.account)
-                assert now in each.since(point_ms), f"{each.account} lost something"
+                assert now in each.since(point_ms), f"{each.account} lost data"
     print(
         f"acknowledged={acked} recovery_point={behind_s:.1f} s recovery_time={took_s:.1f} s "
         f"({ACCOUNTS} accounts)"
@@ -117,7 +117,10 @@ async def test_three_nodes_destroyed_and_restored_into_five(tmp_path: Path, fold
 
 
 async def test_an_account_at_twenty_random_times(tmp_path: Path, folder: Path) -> None:
-    """Row 15: exactly what it showed then, while deliveries go on; and once in place."""
+    """A point-in-time restore reproduces the account exactly, both into a copy and in place.
+
+    The restores into copies run while the workload continues.
+    """
     async with LocalCluster(tmp_path / "three", LocalOptions(nodes=3, shards=SHARDS)) as three:
         await three.wait_ready()
         where = (*commands.where(three), "--store", str(folder))
@@ -129,14 +132,14 @@ async def test_an_account_at_twenty_random_times(tmp_path: Path, folder: Path) -
                     await asyncio.sleep(LOAD_S / 2)
                     async with Nodes(three.map, three.credentials("admin")) as nodes:
                         await into_others(folder, Target(client, nodes), accounts)
-                await until_archived(folder, now_ms())  # nothing changes accounts any more
+                await until_archived(folder, now_ms())  # The workload has stopped.
                 await in_place(client, accounts[0], where)
         finally:
             stream.kill()
 
 
 async def into_others(folder: Path, target: Target, accounts: list[Recorded]) -> None:
-    """Random accounts at random times, each into an account of its own."""
+    """Restore random accounts at random times into new accounts and verify each copy."""
     store, chance = Folder(folder), random.Random(SEED)
     first_ms = max(shard.clock_ms for shard in backups(store)[0].shards)
     before, exact = sum(len(each.steps) for each in accounts), 0
@@ -151,14 +154,20 @@ async def into_others(folder: Path, target: Target, accounts: list[Recorded]) ->
         assert await shown(target.client, into) in allowed, f"{each.account} at {at_ms}"
         exact += len(allowed) == 1
     meanwhile = sum(len(each.steps) for each in accounts) - before
-    print(f"\n{TIMES} times, {exact} with no step under way; {meanwhile} steps meanwhile")
+    print(
+        f"\n{TIMES} restores, {exact} at a time with no step in flight; {meanwhile} concurrent "
+        "steps"
+    )
     assert exact >= TIMES // 4
     assert meanwhile >= OVERLAPPING_MIN, "void"
-    assert before + meanwhile >= ACKED_MIN, f"void: {before + meanwhile} steps"
+    assert before + meanwhile >= ACKED_MIN, f"inconclusive: only {before + meanwhile} steps"
 
 
 async def in_place(client: AsyncClient, it: Recorded, where: tuple[str, ...]) -> None:
-    """Half way back: a forward change."""
+    """Restore an account in place to the middle of its history and verify the result.
+
+    The restore is a new change, so MODSEQ and UIDNEXT do not decrease and UIDVALIDITY is unchanged.
+    """
     at_ms = it.steps[len(it.steps) // 2].acked_ms
     before = {box.id: box for box in await client.list_mailboxes(it.account)}
     modseq = (await client.get_account(it.account)).highest_modseq

@@ -1,5 +1,6 @@
-"""Cells where the leader is stopped and continued, so that it believes to lead until it hears
-otherwise; and reads while there is no leader, or no majority.
+"""Tests of the consistency levels with a frozen leader, no leader or no majority.
+
+A leader that is frozen and resumed believes that it still leads until it sees a newer term.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 pytestmark = pytest.mark.timeout(120)
 
 ROUNDS = 3
-READS = 8  # of each level, from the moment at which it goes on
+READS = 8  # This many reads per level start as soon as the leader resumes.
 TIGHT: Any = {"consistency": Consistency.BOUNDED, "max_staleness_ms": 500}
 SERVED_WITHIN_S = 1.5
 MAJORITY_DOWN_READS_MIN = 10
@@ -51,13 +52,14 @@ MAJORITY_DOWN_READS_MIN = 10
 async def test_a_leader_that_is_stopped_and_continued(
     cluster: LocalCluster, mail: AsyncClient
 ) -> None:
-    """While it is stopped, the others do what can be done without it. When it goes on, it shows no
-    level what that may not see, and takes no write as a leader.
+    """A resumed leader serves no stale read and accepts no write as the leader.
+
+    While it is frozen, the other nodes serve every level that does not need all three replicas.
     """
     for _ in range(ROUNDS):
         leader, _ = await leader_and_others(cluster)
         async with only_at(cluster, leader) as awakened:
-            await read(awakened, LOCAL)  # it is connected
+            await read(awakened, LOCAL)  # Connect before the freeze.
             with frozen(cluster.pid_of(leader)):
                 for args in QUORUM:
                     await committed(mail, args)
@@ -76,7 +78,9 @@ async def test_a_leader_that_is_stopped_and_continued(
 
 
 async def awakened_shows(mail: AsyncClient, node: int, newest: int) -> None:
-    """Everything, or nothing, at each level that may not see less."""
+    """Assert that the node serves LINEARIZABLE, SESSION and BOUNDED reads up to date or not at
+    all.
+    """
 
     async def shows(args: Any) -> None:
         for _ in range(READS):
@@ -84,13 +88,13 @@ async def awakened_shows(mail: AsyncClient, node: int, newest: int) -> None:
                 shown = await count(mail, at(node, args))
             except (*NO_QUORUM, errors.NotLeaderError, errors.ReplicaLaggingError):
                 continue
-            assert shown >= newest, f"{args} shows {shown} of {newest}"
+            assert shown >= newest, f"{args} returned {shown} of {newest} messages"
 
     await asyncio.gather(*(shows(args) for args in (LINEARIZABLE, SESSION, TIGHT)))
 
 
 async def awakened_takes(awakened: AsyncClient, args: Any) -> None:
-    """It is no leader any more: it sends on to who is, or refuses."""
+    """Assert that the former leader forwards a write to the new leader or rejects it."""
     try:
         receipt = await awakened.deliver(b"late", to=[ALICE], **short(args))
     except (*NO_COMMIT, errors.NotLeaderError):
@@ -99,7 +103,7 @@ async def awakened_takes(awakened: AsyncClient, args: Any) -> None:
 
 
 async def test_reads_through_an_election(cluster: LocalCluster, mail: AsyncClient) -> None:
-    """QUORUM(2) needs no leader: served all the time between two, and so are SESSION and LOCAL."""
+    """QUORUM(2), SESSION and LOCAL reads are served while the shard has no leader."""
     two: Any = {**OF_MAJORITY, "replicas": 2}
     for _ in range(ROUNDS):
         leader, _ = await leader_and_others(cluster)
@@ -113,16 +117,16 @@ async def test_reads_through_an_election(cluster: LocalCluster, mail: AsyncClien
                 await read(mail, args)
                 assert time.monotonic() - began_s < SERVED_WITHIN_S
             served += 1
-        assert served, "there was no time without a leader"
+        assert served, "inconclusive: the shard was never without a leader"
         cluster.start(leader)
         await cluster.wait_ready()
 
 
 async def test_reads_with_a_majority_down(cluster: LocalCluster, mail: AsyncClient) -> None:
-    """LOCAL and SESSION go on at the last replica, each with the newest that it had."""
+    """The last running replica keeps serving LOCAL and SESSION reads with its latest data."""
     leader, others = await leader_and_others(cluster)
     newest = (await write(mail)).served.index
-    await read(mail, at(others[1], SESSION))  # it has that, too
+    await read(mail, at(others[1], SESSION))  # This replica now has the write.
     cluster.kill(leader)
     cluster.kill(others[0])
     end_s, reads = time.monotonic() + 4.0, 0

@@ -1,5 +1,6 @@
-"""Every read level under faults, thousands of operations each, all of them judged; and that the
-judge finds it when a level is served as a weaker one.
+"""Checks thousands of reads at every consistency level under faults.
+
+Mutation tests show that the checker detects a level that is served as a weaker one.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from mailraft.client import Consistency
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 
-# Of each level in each run: 20,000 in the five.
+# This minimum is per level and run, so the five runs check 20,000 reads of each level.
 ANSWERED_MIN = 4_000
 RUN_DEADLINE_S = 270.0
 
 
 async def under(cluster: ProxiedCluster, fault: Fault, answered: int, seed: int) -> Verdict:
-    """A load until each level has so many answers from when the first fault begins."""
+    """Run the workload and repeat the fault until every level has served enough reads."""
     async with LevelLoad(cluster, seed=seed) as load:
         await load.more(500)
         load.count_from_here()
@@ -38,8 +39,11 @@ async def under(cluster: ProxiedCluster, fault: Fault, answered: int, seed: int)
 
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_every_level_keeps_its_promise(proxied: ProxiedCluster, fault: Fault) -> None:
-    """LINEARIZABLE misses nothing; a session reads what it wrote and read, and writes behind it;
-    BOUNDED is within its bound; every age is true, and every complete read; LOCAL is a prefix.
+    """Every read consistency level keeps its guarantee under the fault.
+
+    LINEARIZABLE reads miss no write. A session reads its own writes, never goes back, and writes
+    after what it has read. BOUNDED reads stay within the bound, and LOCAL reads return a prefix.
+    Reported ages and completeness flags are true.
     """
     verdict = await under(proxied, fault, ANSWERED_MIN, seed=10 + FAULTS.index(fault))
     assert not verdict.violations, verdict.violations[:3]
@@ -65,7 +69,7 @@ async def test_a_level_that_is_served_as_a_weaker_one(
     level: Consistency,
     broken: set[Broken],
 ) -> None:
-    """The same load and checker find it, at that level and in nothing else."""
+    """The checker reports violations for the weakened consistency level and for no other."""
     folder = tmp_path / "cluster"
     async with (
         level_faults.mutated(mutant, folder, monkeypatch) as cluster,

@@ -1,4 +1,4 @@
-"""Each cell of the consistency menu on real processes: all up, one of three down, two down."""
+"""Tests of every consistency level on a real cluster with zero, one or two of three nodes down."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ pytestmark = pytest.mark.timeout(120)
 
 
 async def kill(cluster: LocalCluster, *, followers: int) -> None:
-    """So many of those that do not lead."""
+    """Kill the given number of followers."""
     leader = await cluster.leader_of(SHARD)
     for node in [each for each in cluster.nodes if each != leader][:followers]:
         cluster.kill(node)
 
 
-# ---- all up
+# ---- all nodes up --------------------------------------------------------------------------------
 
 
 async def test_every_level_is_met_when_all_are_up(cluster: LocalCluster, mail: AsyncClient) -> None:
-    """And every reply says so."""
+    """With all nodes up, every level is met and each response reports that."""
     for args in (*QUORUM, *STRONGER):
         served = await committed(mail, args)
         assert served.replicas == 3 or args in QUORUM
@@ -65,19 +65,19 @@ async def test_every_level_is_met_when_all_are_up(cluster: LocalCluster, mail: A
     assert (await read(mail, LINEARIZABLE)).age_ms == 0
     for args, replicas in ((OF_ONE, 1), (OF_MAJORITY, 2), (OF_ALL, 3)):
         assert (await read(mail, args)).replicas == replicas
-    await asyncio.sleep(0.5)  # nothing is written, so that all have applied all
+    await asyncio.sleep(0.5)  # This lets every replica apply all writes.
     assert (await read(mail, OF_MAJORITY)).complete
     await read(mail, SESSION)
     assert (await read(mail, BOUNDED)).age_ms <= BOUND_MS
     there = at(cluster.nodes[0], LOCAL)
     await read(mail, there)
     await asyncio.sleep(0.2)
-    assert (await read(mail, there)).age_ms < 2_000, "it found out meanwhile"
+    assert (await read(mail, there)).age_ms < 2_000, "the replica did not refresh its age"
 
 
 @pytest.mark.usefixtures("mail")
-async def test_defaults_are_the_clients(cluster: LocalCluster) -> None:
-    """Where a call says nothing; and it may say something else."""
+async def test_client_default_levels_can_be_overridden(cluster: LocalCluster) -> None:
+    """A call uses the client's default levels unless it specifies its own."""
     async with AsyncClient(
         cluster.router_address,
         certs=cluster.certs_folder,
@@ -91,11 +91,11 @@ async def test_defaults_are_the_clients(cluster: LocalCluster) -> None:
         await read(other, LOCAL)
 
 
-# ---- one of three down
+# ---- one of three nodes down ---------------------------------------------------------------------
 
 
 async def test_with_one_down(cluster: LocalCluster, mail: AsyncClient) -> None:
-    """All but what needs it goes on; what needs it is refused, and nothing is written."""
+    """With one node down, only levels that need all replicas are rejected, without any effect."""
     await kill(cluster, followers=1)
     for args in QUORUM:
         await committed(mail, args)
@@ -111,7 +111,7 @@ async def test_with_one_down(cluster: LocalCluster, mail: AsyncClient) -> None:
 
 
 async def test_with_the_leader_down(cluster: LocalCluster, mail: AsyncClient) -> None:
-    """Reads that need none are served before there is another, writes once there is."""
+    """After the leader is killed, QUORUM, SESSION and LOCAL reads succeed, and writes resume."""
     leader = await cluster.leader_of(SHARD)
     assert leader is not None
     await write(mail)
@@ -128,7 +128,7 @@ async def test_with_the_leader_down(cluster: LocalCluster, mail: AsyncClient) ->
 async def test_a_replica_that_is_lost_after_arrival(
     cluster: LocalCluster, mail: AsyncClient
 ) -> None:
-    """The write is committed, and the client is told so, with the receipt."""
+    """If a replica fails during an ALL write, the error reports the commit and has the receipt."""
     leader = await cluster.leader_of(SHARD)
     silent = next(node for node in cluster.nodes if node != leader)
     for _ in range(5):
@@ -146,15 +146,15 @@ async def test_a_replica_that_is_lost_after_arrival(
             assert (served.ack_met, served.replicas) == (Ack.QUORUM.value, 2)
             assert (await write(mail, ack=Ack.ALL)).level_met
             return
-        await write(mail, ack=Ack.ALL)  # once it is heard again
-    pytest.fail("the leader never believed the replica to be there")
+        await write(mail, ack=Ack.ALL)  # Wait until the replica is reachable again.
+    pytest.fail("the leader always noticed the frozen replica before the write")
 
 
-# ---- two of three down
+# ---- two of three nodes down ---------------------------------------------------------------------
 
 
 async def test_with_two_down(cluster: LocalCluster, mail: AsyncClient) -> None:
-    """What needs a quorum is refused in time, with its reason; what does not goes on."""
+    """With two nodes down, requests that need a quorum are rejected and other reads succeed."""
     await write(mail)
     await read(mail, BOUNDED)
     bounded_since_s = time.monotonic()

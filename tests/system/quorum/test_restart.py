@@ -1,5 +1,6 @@
-"""What a level promised is there after all nodes were killed: on the disks that it names, for the
-sessions that saw it, and for a retry.
+"""The guarantees of each acknowledgement level hold after all nodes are killed.
+
+A write is on as many disks as its level requires, stays visible to its session and can be retried.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ CUT_OFF_S = 2.0
 
 
 def on_disk(cluster: LocalCluster) -> dict[int, int]:
-    """Node to the last index of its log, of a cluster whose nodes were killed."""
+    """Return the last log index on each node's disk. The nodes must not be running."""
     found: dict[int, int] = {}
     for node in cluster.nodes:
         folder = cluster.data_folder(node)
@@ -53,8 +54,9 @@ def on_disk(cluster: LocalCluster) -> dict[int, int]:
 
 
 async def highest_met(cluster: ProxiedCluster) -> Mapping[int, int]:
-    """How many voters a level names, to the highest index that was said to be on so many disks,
-    while a follower is cut off in the middle of it.
+    """Write at every level while a follower is partitioned, and return what was acknowledged.
+
+    The result maps a required replica count to the highest log index acknowledged with that count.
     """
     highest = {2: 0, VOTERS: 0}
 
@@ -80,7 +82,7 @@ async def highest_met(cluster: ProxiedCluster) -> Mapping[int, int]:
 
 
 def lacking(cluster: LocalCluster, highest: Mapping[int, int]) -> list[str]:
-    """Levels that were said to be met and are not, on the disks of nodes that were killed."""
+    """Kill all nodes and describe each acknowledged index that is on too few disks."""
     cluster.kill_all_nodes()
     disks = on_disk(cluster)
     return [
@@ -90,15 +92,17 @@ def lacking(cluster: LocalCluster, highest: Mapping[int, int]) -> list[str]:
     ]
 
 
-async def test_writes_are_on_the_disks_that_their_level_names(proxied: ProxiedCluster) -> None:
-    """QUORUM on two of three, REPLICAS(3), EACH_ZONE and ALL on all, while one is cut off."""
+async def test_writes_are_on_as_many_disks_as_their_level_requires(proxied: ProxiedCluster) -> None:
+    """QUORUM writes are on two disks, and REPLICAS(3), EACH_ZONE and ALL writes are on all
+    three.
+    """
     assert not lacking(proxied, await highest_met(proxied))
 
 
-async def test_a_level_that_waits_for_nobody(
+async def test_level_that_does_not_wait_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Is seen on the disks."""
+    """The disk check detects a mutant that acknowledges writes without waiting for replicas."""
     folder = tmp_path / "cluster"
     async with mutated("levels_met_at_once", folder, monkeypatch) as cluster:
         assert lacking(cluster, await highest_met(cluster))
@@ -107,8 +111,10 @@ async def test_a_level_that_waits_for_nobody(
 async def test_a_session_and_its_writes_after_a_restart_of_all(
     cluster: LocalCluster, mail: AsyncClient
 ) -> None:
-    """Another client with the session's string reads what it wrote, at each replica; and each write
-    repeated under its request_id answers what it had answered.
+    """A session token and request IDs stay valid after all nodes restart.
+
+    Another client with the token reads the session's writes at every replica, and each retried
+    write returns its original result.
     """
     written = [await mail.deliver(MAIL, to=[ALICE], **args) for args in (*QUORUM, *STRONGER)]
     accepted = await mail.deliver(MAIL, to=[ALICE], **ACCEPTED)
@@ -133,7 +139,7 @@ async def test_a_session_and_its_writes_after_a_restart_of_all(
 
 
 async def shown(mail: AsyncClient, args: Any) -> int:
-    """How many messages, once the replica has caught up."""
+    """Return the number of messages in INBOX, retrying while the replica lags."""
     async with asyncio.timeout(10):
         while True:
             try:

@@ -1,4 +1,4 @@
-"""EACH_ZONE, and the counts above a majority, on five voters in three zones of which two share."""
+"""Tests of EACH_ZONE and of counts above a majority, with five voters in three zones."""
 
 from __future__ import annotations
 
@@ -39,17 +39,17 @@ ALL: Any = {"ack": Ack.ALL}
 
 
 def replicas(number: int) -> Any:
-    """REPLICAS(n)."""
+    """Return the arguments for a write at level REPLICAS(number)."""
     return {"ack": Ack.REPLICAS, "replicas": number}
 
 
 def quorum(number: int) -> Any:
-    """QUORUM(n) of a read."""
+    """Return the arguments for a read at level QUORUM(number)."""
     return {"consistency": Consistency.QUORUM, "replicas": number}
 
 
 def zoned_map() -> cluster_pb2.ClusterMap:
-    """One shard with a voter on each node."""
+    """Return a cluster map with one shard that has a voter on each of the five nodes."""
     nodes = [
         cluster_pb2.Node(
             id=number,
@@ -74,9 +74,9 @@ def zoned_map() -> cluster_pb2.ClusterMap:
 
 @pytest.fixture
 async def zoned(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Five nodes and a router, ready."""
+    """Yield a ready cluster of five nodes and a router."""
     folder = tmp_path / "cluster"
-    for number in ZONES:  # new ones: without a folder for its data a node would be left out
+    for number in ZONES:  # A node without a data directory would not be started.
         (folder / f"n{number}" / "data").mkdir(parents=True)
     mapfile.save(folder / "map.json", zoned_map())
     async with LocalCluster(folder, LocalOptions()) as running:
@@ -86,13 +86,16 @@ async def zoned(tmp_path: Path) -> AsyncIterator[LocalCluster]:
 
 @pytest.fixture
 async def mail(zoned: LocalCluster) -> AsyncIterator[AsyncClient]:
-    """A client of `zoned`, with an account that has a message."""
+    """Yield a client of `zoned` whose account has one message."""
     async with connected(zoned) as client:
         yield client
 
 
 async def missing_zones(mail: AsyncClient) -> list[str]:
-    """What EACH_ZONE is refused for; a delivery, whose answer has no details, says it in words."""
+    """Assert that EACH_ZONE writes are rejected, and return the zones reported as missing.
+
+    A delivery result has no error details, so it names the zones in its message.
+    """
     unavailable = errors.QuorumUnavailableError
     delivery = await refused(write(mail, **short(EACH_ZONE)), unavailable)
     other = await refused(mail.create_mailbox(ALICE, "Sent", **short(EACH_ZONE)), unavailable)
@@ -102,9 +105,12 @@ async def missing_zones(mail: AsyncClient) -> list[str]:
     return zones
 
 
-async def test_zones_that_are_gone(zoned: LocalCluster, mail: AsyncClient) -> None:
-    """A zone is there while one of its voters is; without it EACH_ZONE is refused and names it, and
-    everything that can do with what is left goes on.
+async def test_each_zone_is_rejected_when_a_zone_is_down(
+    zoned: LocalCluster, mail: AsyncClient
+) -> None:
+    """EACH_ZONE needs one voter per zone, and its error names any zone that has none.
+
+    Levels that the remaining voters can meet keep working.
     """
     _, others = await leader_and_others(zoned)
     for args in (EACH_ZONE, ALL, replicas(4), replicas(5)):
@@ -120,7 +126,7 @@ async def test_zones_that_are_gone(zoned: LocalCluster, mail: AsyncClient) -> No
     await refused(read(mail, short(quorum(5))), errors.QuorumUnavailableError)
 
     neighbour = next(node for node in ZONES if ZONES[node] == ZONES[shared] and node != shared)
-    zoned.kill(neighbour)  # it may lead: a whole zone is gone, three of five are left
+    zoned.kill(neighbour)  # Now a whole zone is down, possibly with the leader.
     await committed(mail, replicas(3))
     assert await missing_zones(mail) == [ZONES[shared]]
     for args in (LINEARIZABLE, OF_MAJORITY, SESSION, LOCAL):
@@ -133,8 +139,12 @@ async def test_zones_that_are_gone(zoned: LocalCluster, mail: AsyncClient) -> No
     await until_met(mail, ALL)
 
 
-async def test_a_zone_of_one_that_is_gone(zoned: LocalCluster, mail: AsyncClient) -> None:
-    """Four of five voters are up, and still it is refused."""
+async def test_each_zone_is_rejected_when_a_single_node_zone_is_down(
+    zoned: LocalCluster, mail: AsyncClient
+) -> None:
+    """EACH_ZONE is rejected with four of five voters up if the fifth is the only one in its
+    zone.
+    """
     [alone] = [node for node in ZONES if ZONES[node] == "west"]
     zoned.kill(alone)
     await committed(mail, replicas(4))

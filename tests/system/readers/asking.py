@@ -1,4 +1,4 @@
-"""Calls of the model as calls of the public client, and what that answers as the model tells it."""
+"""Converts model calls into client calls, and client results into model outcomes."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from mailraft.client import NewMessage, Receipt, Recipient
 from mailraft.v1 import common_pb2, delivery_pb2, mailbox_pb2, message_service_pb2
 from mailraft.wire import tokens
 
-SHOWN, CHARS = 6, 60  # of a list and of a value, in a transcript
-# Most methods do not return the state: the session has it.
+SHOWN, CHARS = 6, 60  # Transcripts truncate lists and values to these lengths.
+# Most client methods do not return the account state, which is recorded in the session.
 _STATELESS = d.State((0, 0), 0)
 _NO_STATE = tokens.encode_state(tokens.State(0, 0, 0))
 
 
 class Asked(NamedTuple):
-    """A method of AsyncClient, and of Client."""
+    """A method name and its arguments, valid for both AsyncClient and Client."""
 
     method: str
     arguments: tuple[Any, ...]
@@ -38,7 +38,7 @@ class Asked(NamedTuple):
 
 
 def asked(call: d.Call) -> Asked:
-    """The call as a user of the client writes it."""
+    """Return the client call that corresponds to a model call."""
     match call:
         case d.CreateAccount():
             return Asked("create_account", (call.account,), {"max_bytes": call.quota_bytes})
@@ -57,7 +57,7 @@ def asked(call: d.Call) -> Asked:
 
 
 def answer(result: Any) -> d.Done | d.Refusal:
-    """What a method returned."""
+    """Convert the return value of a client method into a model outcome."""
     match result:
         case d.Refusal():
             return result
@@ -161,7 +161,7 @@ def _change(call: d.Call) -> Asked:
 
 
 def _given(options: dict[str, Any]) -> dict[str, Any]:
-    """Without what says nothing; an empty `replace` takes all keywords away."""
+    """Drop the options that have no effect. An empty `replace` stays, as it clears all keywords."""
     return {
         name: value
         for name, value in options.items()
@@ -184,7 +184,7 @@ def _short(value: object) -> str:
         case Message():
             return "{" + " ".join(str(value).split()) + "}"
         case list() | tuple():
-            more = f", ... {len(value)} of them" if len(value) > SHOWN else ""
+            more = f", ... {len(value)} in total" if len(value) > SHOWN else ""
             return f"[{', '.join(map(_short, value[:SHOWN]))}{more}]"
         case _:
             text = repr(value)

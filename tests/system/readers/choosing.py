@@ -1,4 +1,4 @@
-"""What is done next to an account: drawn by chance from what there is in it."""
+"""Chooses random operations for an account from its current contents."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from mail_model import INBOX, Account, Mail
 
 WORDS = ("$seen", "$flagged", "work", "later")
 NAMES = ("Archive", "Lists", "Trash", "Work")
-# Few times, so that many messages have the same one.
+# There are few distinct times, so that many messages share one.
 TIMES_MS = tuple(d.START_MS + 1_000 * number for number in range(4))
 BOXES_MAX = 6
 MAILS_MAX = 60
@@ -37,14 +37,18 @@ _WEIGHTS = {
 
 
 class Chooser:
-    """uid_validity: of each mailbox, by the API's id, as told: the model does not know it."""
+    """A generator of random calls for one account.
+
+    `uid_validity` maps mailbox IDs to the values that the server reported, which the model cannot
+    predict.
+    """
 
     def __init__(self, account: str, chance: Random, uid_validity: Mapping[str, int]) -> None:
         self.account, self.chance, self._uid_validity = account, chance, uid_validity
         self._number = 0
 
     def next(self, there: Account) -> d.Call:
-        """One call that mostly does something."""
+        """Return a random call that usually has an effect."""
         if len(there.mails) < 3:
             kinds = ["deliver"]
         else:
@@ -55,7 +59,9 @@ class Chooser:
         return call
 
     def fill(self, there: Account) -> list[d.Call]:
-        """A mailbox that is too large to be deleted in one step: a batch, and copies of copies."""
+        """Return calls that build a mailbox too large to delete in one step, by repeated
+        copying.
+        """
         box = str(there.next_box)
         items = tuple(d.Item(self.raw(), mailboxes=(box,)) for _ in range(BATCH))
         calls: list[d.Call] = [
@@ -74,7 +80,7 @@ class Chooser:
         return calls
 
     def raw(self) -> bytes:
-        """A small mail that is like no other of this account."""
+        """Return a small message that is unique within this account."""
         self._number += 1
         who = self.chance.choice(("ann", "bob", "cy"))
         day = self.chance.randrange(1, 5)
@@ -84,7 +90,7 @@ class Chooser:
             f"Date: {day} Jan 2024 10:00:00 +0000\r\n\r\n{self._number} of {self.account}\r\n"
         ).encode()
 
-    # ---- kinds
+    # ---- call types ------------------------------------------------------------------------------
 
     def deliver(self, there: Account) -> d.Call:
         boxes = tuple(self.some(list(there.boxes), 2)) if self.chance.random() < 0.3 else ()
@@ -160,20 +166,20 @@ class Chooser:
         room = there.used_bytes() + 200 * self.chance.randrange(10)
         return d.SetQuota(self.account, self.chance.choice((0, 0, room)))
 
-    # ---- what they are about
+    # ---- call arguments --------------------------------------------------------------------------
 
     def some(self, among: list[str], count: int) -> list[str]:
-        """A few different ones."""
+        """Return between one and `count` distinct random items."""
         return self.chance.sample(among, min(len(among), self.chance.randrange(1, count + 1)))
 
     def box(self, there: Account) -> str:
-        """Mostly one that is there."""
+        """Return a random mailbox ID, which occasionally does not exist."""
         if self.chance.random() < 0.02:
             return str(there.next_box + 7)
         return self.chance.choice(list(there.boxes))
 
     def which(self, there: Account) -> d.Which:
-        """By ids, or by UIDs of a mailbox that holds any."""
+        """Return a random message selector, either by IDs or by UIDs in a nonempty mailbox."""
         mails: list[Mail] = list(there.mails.values())
         chosen = self.chance.choice(mails)
         box = self.chance.choice(list(chosen.places))

@@ -1,6 +1,7 @@
-"""Clients that an account is used through, as several programs of one user would: an AsyncClient
-direct to the nodes, one through the router, and a Client. Each remembers what it was told, beside
-the client's own session.
+"""The clients through which an account is used, like several mail clients of one user.
+
+There are three kinds: a direct AsyncClient, an AsyncClient that uses the router, and a synchronous
+Client. Each tracks the states that it has observed independently of the client's own session.
 """
 
 from __future__ import annotations
@@ -15,33 +16,33 @@ from mailraft.client import AsyncClient, Client, Session
 from mailraft.cluster.ops.local.cluster import LocalCluster
 
 DEADLINE_S = 8.0
-ACCOUNTS_MAX = 200  # that a session remembers: far more than are used at a time
+ACCOUNTS_MAX = 200  # A session remembers this many accounts, far more than are in use at once.
 
 
-# Up to where a session was told of each account, and by what: its reads show at least that.
+# The latest state that a session has observed per account, and how. Its reads must not be older.
 Known = dict[str, tuple[int, str]]
 
 
 class Door:
-    """One client."""
+    """A named client together with the account states that its session has observed."""
 
     def __init__(self, name: str, client: AsyncClient | Client, known: Known) -> None:
         self.name, self.client, self.known = name, client, known
 
     async def call(self, method: str, *arguments: Any, **options: Any) -> Any:
-        """A method of the client, whichever it is."""
+        """Call a client method, in a thread if the client is synchronous."""
         asked = getattr(self.client, method)
         if isinstance(self.client, AsyncClient):
             return await asked(*arguments, **options)
         return await asyncio.to_thread(asked, *arguments, **options)
 
     def learn(self, account: str, point: int, how: str) -> None:
-        """A reply or an event told this."""
+        """Record that a response or a watch event reported this account state."""
         if point > self.known.get(account, (0, ""))[0]:
             self.known[account] = point, how
 
     def forget(self, account: str) -> None:
-        """Nobody uses it any more."""
+        """Forget an account that is no longer used."""
         self.known.pop(account, None)
 
 
@@ -49,7 +50,7 @@ class Door:
 async def opened(
     cluster: LocalCluster, name: str, session: Session | None = None, known: Known | None = None
 ) -> AsyncIterator[list[Door]]:
-    """The three kinds, with one session: a new one, or one that was handed over."""
+    """Yield the three kinds of client, which share a new or the given session."""
     targets = [cluster.router_address, *map(cluster.address_of, cluster.nodes)]
     options: dict[str, Any] = {"certs": cluster.certs_folder, "deadline_s": DEADLINE_S}
     options["session"] = session or Session(ACCOUNTS_MAX)
@@ -60,7 +61,7 @@ async def opened(
     try:
         yield [
             Door(f"{name} (direct)", direct, known),
-            Door(f"{name} (by the router)", routed, known),
+            Door(f"{name} (routed)", routed, known),
             Door(f"{name} (Client)", plain, known),
         ]
     finally:
@@ -70,5 +71,5 @@ async def opened(
 
 
 def now_s() -> float:
-    """The clock of acknowledgements."""
+    """Return the monotonic time that is used to timestamp acknowledgements."""
     return time.monotonic()

@@ -1,4 +1,4 @@
-"""Readers that keep a copy: told only of what changes, they have exactly what is there."""
+"""Readers that maintain a copy from change feeds and check that it matches the account."""
 
 from __future__ import annotations
 
@@ -21,13 +21,14 @@ from tests.system.readers.versions import (
 from mailraft.client import AsyncClient, ObjectType
 from mailraft.v1 import change_pb2
 
-CAUGHT_UP_S = 60.0  # a watch tells the last change within this
+# A watch that has not reported the last change after this long is considered stuck.
+CAUGHT_UP_S = 60.0
 TRIES = 6
-ANOTHER = 0.05  # of the events of a watch are the last of it
+ANOTHER = 0.05  # This is the probability of reopening a watch after an event.
 
 
 class Follower:
-    """A copy of an account, kept by list_changes through one client."""
+    """A copy of an account that one client keeps current with list_changes."""
 
     def __init__(self, reader: Reader) -> None:
         self.reader = reader
@@ -36,19 +37,19 @@ class Follower:
         self._boxes: dict[str, Box] = {}
 
     async def follow(self) -> None:
-        """Up to the newest state: a copy is then what a fresh listing shows."""
+        """Apply all changes up to the latest state and compare the copy with the model."""
         life = self.reader.life
         if not self._state:
             await self._begin()
             return
-        touched: dict[tuple[int, str], bool] = {}  # whether it is there, as it was told last
+        touched: dict[tuple[int, str], bool] = {}  # The value says whether the object exists.
         tries = 0
         while True:
             shown = await self._page()
             if shown is None:
                 tries += 1
                 if life_of(life.point(self._state)) < life_of(life.versions.last.point):
-                    self._state = ""  # of an earlier life
+                    self._state = ""  # The state belongs to an earlier incarnation.
                 if tries == TRIES or not self._state:
                     return
                 continue
@@ -77,7 +78,9 @@ class Follower:
         )
 
     def _take(self, touched: dict[tuple[int, str], bool], version: Version) -> None:
-        """As one who fetches what was created or updated, at the state of the reply."""
+        """Update the copy as a client would by fetching the changed objects at the response's
+        state.
+        """
         for (kind, number), there in touched.items():
             if kind == ObjectType.MESSAGE:
                 self._mails.pop(number, None)
@@ -91,7 +94,7 @@ class Follower:
                     self._drop(number)
 
     def _drop(self, box: str) -> None:
-        """A mailbox that is destroyed takes its memberships along."""
+        """Remove the memberships of a destroyed mailbox, and any message that has no other."""
         for number, mail in list(self._mails.items()):
             if box in mail.places:
                 places = {name: place for name, place in mail.places.items() if name != box}
@@ -106,11 +109,11 @@ class Follower:
             mails, there = plain(mails), plain(there)
         wrong = list(differences(mails, there))
         text = f"followed to {version.point}: {wrong}"
-        self.reader.check("list_changes leaves nothing out (messages)", not wrong, text)
+        self.reader.check("list_changes is complete (messages)", not wrong, text)
         boxes = self._boxes if version.exact else _counts(self._boxes)
         wrong = list(differences(boxes, version.boxes))
         text = f"followed to {version.point}: {wrong}"
-        self.reader.check("list_changes leaves nothing out (mailboxes)", not wrong, text)
+        self.reader.check("list_changes is complete (mailboxes)", not wrong, text)
         self._mails, self._boxes = dict(version.mails), dict(version.boxes)
 
 
@@ -119,7 +122,7 @@ def _counts(boxes: dict[str, Box]) -> dict[str, Box]:
 
 
 class BoxFollower:
-    """A copy of one mailbox, kept by list_mailbox_changes: its UIDs with their flags."""
+    """A copy of one mailbox's UIDs and flags that is kept current with list_mailbox_changes."""
 
     def __init__(self, reader: Reader) -> None:
         self.reader = reader
@@ -129,7 +132,9 @@ class BoxFollower:
         self._copy: dict[str, tuple[str, tuple[str, ...], bool]] = {}
 
     async def follow(self) -> None:
-        """As an IMAP client with QRESYNC does."""
+        """Resynchronize the copy as an IMAP client does with QRESYNC, and compare it with the
+        model.
+        """
         life, chance = self.reader.life, self.reader.chance
         if not self._is_there(life.versions.last):
             self._begin()
@@ -160,7 +165,7 @@ class BoxFollower:
         return box is not None and box.uid_validity == self._validity
 
     def _begin(self) -> None:
-        """Another one, from nothing."""
+        """Choose a random mailbox and start with an empty copy."""
         boxes = self.reader.life.versions.last.boxes
         self._box = self.reader.chance.choice([*boxes]) if boxes else ""
         self._validity = boxes[self._box].uid_validity if boxes else 0
@@ -185,22 +190,24 @@ class BoxFollower:
         }
         wrong = list(differences(self._copy, there))
         text = f"{self._box} followed to {version.point}: {wrong}"
-        self.reader.check("list_mailbox_changes leaves nothing out", not wrong, text)
+        self.reader.check("list_mailbox_changes is complete", not wrong, text)
         uid_next = version.boxes[self._box].uid_next
         text = f"{self._box}: {reply.uid_next}, not {uid_next}"
         self.reader.check("uid_next is exact", reply.uid_next == uid_next, text)
 
 
 class Watcher:
-    """A watch of one account. After each event a read of the same client shows at least that."""
+    """A watch on one account that checks that a read after each event is at least as recent."""
 
     def __init__(self, reader: Reader) -> None:
         self.reader = reader
-        self.told = 0  # the last state
+        self.told = 0  # This is the last state that the watch reported.
         self._since = ""
 
     async def run(self) -> None:
-        """Until it is cancelled, or the account is gone. Now and then it goes on with another."""
+        """Watch until cancelled or until the account is deleted, occasionally reopening the
+        watch.
+        """
         client = self.reader.door.client
         assert isinstance(client, AsyncClient)
         going = True
@@ -213,33 +220,35 @@ class Watcher:
                         break
 
     async def _take(self, event: change_pb2.WatchResponse) -> bool:
-        """Whether there will be others."""
+        """Check one watch event and return whether more events will follow."""
         life, door = self.reader.life, self.reader.door
-        life.steps.note(door.name, f"a watch tells {' '.join(str(event).split())}")
+        life.steps.note(door.name, f"watch event {' '.join(str(event).split())}")
         if event.WhichOneof("event") != "change":
             await life.settled()
             gone = not all(each.there for each in life.versions.between(self.told, EVER))
-            self.reader.check("a watch goes on", gone, str(event))
+            self.reader.check("a watch ends only on deletion", gone, str(event))
             return False
         point = life.point(event.change.state)
-        self.reader.check("states of a watch rise", point >= self.told, f"{point} < {self.told}")
+        self.reader.check(
+            "watch states never decrease", point >= self.told, f"{point} < {self.told}"
+        )
         if life_of(self.told) == life_of(point):
             await self._check_event(event.change, point)
         self.told, self._since = point, event.change.state
-        door.learn(life.account, point, "what a watch told")
+        door.learn(life.account, point, "the state reported by a watch")
         await self.reader.read("list_messages", there=lambda _: True, page_size=1)
         return True
 
     async def tells(self, point: int) -> None:
-        """Nothing is written any more: the last state is told within a while."""
+        """Check that the watch eventually reports the final state after writes have stopped."""
         until_s = now_s() + CAUGHT_UP_S
         while self.told < point and now_s() < until_s:  # noqa: ASYNC110  # the watch waits too
             await asyncio.sleep(0.02)
-        text = f"{self.told} is told after {CAUGHT_UP_S:.0f} s, {point} is the last"
-        self.reader.check("a watch tells the last change", self.told >= point, text)
+        text = f"reported {self.told} after {CAUGHT_UP_S:.0f} s, but the last state is {point}"
+        self.reader.check("a watch reports the last change", self.told >= point, text)
 
     async def _check_event(self, change: change_pb2.WatchChange, state: int) -> None:
-        """It names every mailbox that changed since the one before."""
+        """Check that an event names every mailbox that changed since the previous event."""
         life = self.reader.life
         version = await life.version(state)
         if not version.exact or not change.mailboxes:
@@ -248,4 +257,4 @@ class Watcher:
         boxes = version.boxes.items()
         changed = {number for number, box in boxes if self.told % LIFE < box.highest_modseq}
         text = f"from {self.told} to {state}: {changed - named} are not among {named}"
-        self.reader.check("a watch leaves no mailbox out", changed <= named, text)
+        self.reader.check("a watch reports every changed mailbox", changed <= named, text)

@@ -1,7 +1,8 @@
-"""The life of one account: one task writes, beside the model; any number of readers are compared
-with it. Only this life touches the account, so every state that a reply tells is one that the model
-knows, and what it has to show is exact. Only the store's own work adds others: it clears a large
-mailbox that was deleted in steps, which change nothing that is shown.
+"""The history of one account, written by one task in step with the model.
+
+Any number of readers are compared with this history. Because there is only one writer, the model
+knows the exact contents at every state that a response reports. The only other states come from the
+background cleanup of a large deleted mailbox, which changes nothing visible.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from mailraft.client.ids import request_ids
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import tokens
 
-# What a call may end with at any time: it is repeated under its request_id.
+# Any call may fail with these temporary errors and is then retried with the same request_id.
 PASSING = (
     errors.UnavailableError,
     errors.DeadlineExceededError,
@@ -41,28 +42,30 @@ PASSING = (
     errors.RateLimitedError,
 )
 WRITER = "writer"
-SETTLED_S = 120.0  # what is repeated for so long is never settled
-TOLD = 300  # characters of a value, in a transcript
-ANOTHER_S = 0.5  # to wait for the next call
-STEP_MAX = 1_000  # messages that the store takes out in one step
+SETTLED_S = 120.0  # A call that still fails after this long is reported as a violation.
+TOLD = 300  # A transcript truncates each value to this many characters.
+ANOTHER_S = 0.5  # Readers wait at most this long for the next write.
+STEP_MAX = 1_000  # The store removes this many messages in one cleanup step.
 
 
 class EndedError(Exception):
-    """The model does not know any more what is there: the life ends, its fault is told."""
+    """The model has diverged from the store, so the account's run ends with a reported
+    violation.
+    """
 
 
 class Life:
-    """One account from its creation to its deletion."""
+    """The writer, model and recorded versions of one account from its creation to its deletion."""
 
     def __init__(self, account: str, pens: list[Door], report: Report, chance: Random) -> None:
         self.account, self.pens, self.report, self.chance = account, pens, report, chance
         self.steps = Steps(report)
-        self.uid_validity: dict[str, int] = {}  # of mailboxes, as it was told
+        self.uid_validity: dict[str, int] = {}  # as reported by the server, by mailbox ID
         self.chooser = Chooser(account, chance, self.uid_validity)
         self.versions = Versions()
         self._points = Points()
-        self.exact = True  # until the store's own work raises MODSEQs
-        self.clearing = False  # a large mailbox was deleted by the last call
+        self.exact = True  # It becomes false once background cleanup may raise MODSEQs.
+        self.clearing = False  # The last call deleted a large mailbox.
         self.over = False
         self._model = MailModel()
         self._acks: list[tuple[float, int]] = []
@@ -72,16 +75,16 @@ class Life:
 
     @property
     def there(self) -> Account:
-        """The model of it."""
+        """The model's current state of the account."""
         return self._model.accounts[self.account]
 
     def fault(self, kind: str, text: str, who: str = WRITER) -> None:
-        """With the last calls on this account, and the last steps of who saw it."""
+        """Report a violation with the recent steps of the writer and of the client that saw it."""
         steps = self.steps.of(WRITER, who)
         self.report.fault(kind, f"{self.account}, {who}: {text}", steps)
 
     def check(self, kind: str, right: object, text: str, who: str = WRITER) -> None:
-        """One promise, looked at once."""
+        """Count one check of a guarantee and report a violation if `right` is false."""
         self.report.checks[kind] += 1
         if not right:
             self.fault(kind, text, who)
@@ -89,7 +92,7 @@ class Life:
     # ---- writing
 
     async def write(self, call: d.Call) -> None:
-        """Carried out once, whatever happens meanwhile, and answered as the model says."""
+        """Execute a call exactly once despite failures and compare its outcome with the model."""
         wanted, request = asked(call), request_ids.next()
         self._writing = True
         try:
@@ -109,16 +112,16 @@ class Life:
             self._done.append((request, wanted, outcome))
 
     async def write_again(self) -> None:
-        """A call that was done, under its request_id: it does nothing, and answers the same."""
+        """Retry a completed call with its request_id and check that it returns the same result."""
         if not self._done:
             return
         request, wanted, first = self.chance.choice(self._done[-20:])
         outcome = answer(await self._settle(wanted, request))
-        kind = f"{wanted.method} answers the same when it is repeated"
+        kind = f"{wanted.method} is idempotent"
         self.check(kind, outcome == first, f"{wanted}: {_told(first)}, then {_told(outcome)}")
 
     async def _settle(self, wanted: Asked, request: bytes) -> Any:
-        """What the method returned in the end, or the refusal."""
+        """Retry a call through temporary errors and return its final result or rejection."""
         began_s = now_s()
         while True:
             pen = self.chance.choice(self.pens)
@@ -132,20 +135,22 @@ class Life:
                 result = error.result
             except PASSING as error:
                 self.report.passing[type(error).__name__] += 1
-                self.steps.note(pen.name, f"{error!r}: again under its request_id")
+                self.steps.note(pen.name, f"{error!r}: retrying with the same request_id")
                 if now_s() - began_s > SETTLED_S:
-                    self.fault("calls are settled", f"{wanted}: {error!r} for {SETTLED_S:.0f} s")
+                    self.fault(
+                        "calls eventually complete", f"{wanted}: {error!r} for {SETTLED_S:.0f} s"
+                    )
                     raise EndedError from None
                 await asyncio.sleep(0.05)
                 continue
             except MailraftError as error:
-                self.steps.note(pen.name, f"refused: {error!r}")
+                self.steps.note(pen.name, f"rejected: {error!r}")
                 return d.Refusal(error.name)
             return result
 
     def _compare(self, call: d.Call, wanted: Asked, outcome: d.Done | d.Refusal) -> None:
-        """The model does the same; whatever it says otherwise is a fault."""
-        kind = f"{wanted.method} as the model says"
+        """Run the call on the model and report any difference in the outcome as a violation."""
+        kind = f"{wanted.method} matches the model"
         self.report.checks[kind] += 1
         before = self._model.accounts.get(self.account)
         if isinstance(outcome, d.Done) and _is_large(before, call):
@@ -170,25 +175,27 @@ class Life:
         after, point = self.there, self._point_of_session()
         modseq = point % LIFE
         if after.modseq < modseq and not self.exact and before is not None:
-            before.modseq += modseq - after.modseq  # the store has worked meanwhile
+            before.modseq += modseq - after.modseq  # Background cleanup has raised the MODSEQ.
             self._model.accounts[self.account] = before
             self._run(call, outcome)
             after = self.there
         if after.modseq != modseq:
-            self.fault("states as the model says", f"{wanted}: {modseq}, expected {after.modseq}")
+            self.fault("states match the model", f"{wanted}: {modseq}, expected {after.modseq}")
             raise EndedError
         last = self.versions.last
         version = version_of(after, point, last, self.uid_validity, exact=self.exact)
         self._acknowledged(version)
 
     def _point_of_session(self) -> int:
-        """Most answers do not tell their state, but the session has it: only this task writes."""
+        """Return the account's state from the writer's session, since most results do not include
+        it.
+        """
         return self.point(self.pens[0].client.session.state_of(self.account))
 
     def _acknowledged(self, version: Version) -> None:
         self.versions.add(version)
         self._acks.append((now_s(), version.point))
-        self.pens[0].learn(self.account, version.point, "what it wrote")
+        self.pens[0].learn(self.account, version.point, "its own write")
 
     def _run(self, call: d.Call, outcome: d.Done | d.Refusal) -> dict[str, object] | str:
         self._model.begin()
@@ -197,17 +204,22 @@ class Life:
         return self._model.run(call, call.to[0] if isinstance(call, d.Deliver) else None)
 
     def _found(self, call: d.Undelete, outcome: d.Done | d.Refusal) -> d.Undelete:
-        """By time, in an account that the store works on: in whatever order, but all of it."""
+        """Rewrite an undelete by time as one by IDs, because cleanup makes its order unpredictable.
+
+        Also check that the undelete restored every message or reported that more remain.
+        """
         kept = [row.mail.id for row in self.there.kept.values()]
         if isinstance(outcome, d.Refusal):
             return d.Undelete(call.account, tuple(kept), target=call.target)
-        text = f"{len(outcome.restored)} came back of {len(kept)}, and no more is said to be there"
+        text = (
+            f"{len(outcome.restored)} of {len(kept)} were restored, and none is reported to remain"
+        )
         complete = outcome.rest or len(outcome.restored) == len(kept)
-        self.check("undelete brings back all", complete, text)
+        self.check("undelete restores every message", complete, text)
         return d.Undelete(call.account, outcome.restored, target=call.target)
 
     def _comparable(self, name: str, value: Any) -> object:
-        """What the model and an answer have in common."""
+        """Reduce a result field to the part that the model can predict."""
         match name:
             case "mapped" if value and isinstance(value[0], d.Mapped):
                 return tuple((each.message, each.source_uid, each.place.uid) for each in value)
@@ -218,10 +230,12 @@ class Life:
             case _:
                 return value
 
-    # ---- what reads must show
+    # ---- expected results of reads ---------------------------------------------------------------
 
     def raw(self, message: str) -> bytes | None:
-        """The bytes of a message that is there, or was a while ago; None: it is forgotten."""
+        """Return the bytes of an existing or recently expunged message, or None if it is
+        unknown.
+        """
         number = str(tokens.parse_message_id(message))
         there = self._model.accounts.get(self.account)
         if there is None:
@@ -231,30 +245,34 @@ class Life:
         return there.kept[number].mail.raw if number in there.kept else None
 
     def point(self, state: str) -> int:
-        """Of a state that was told."""
+        """Return the position of a state token in the account's history."""
         return self._points.of(tokens.decode_state(state))
 
     def acked(self, at_s: float) -> int:
-        """The last state that was acknowledged by then."""
+        """Return the position of the last state that had been acknowledged at the given time."""
         return max((point for when_s, point in self._acks if when_s <= at_s), default=0)
 
     async def version(self, point: int) -> Version:
-        """What a state shows, once the call that may have made it is answered."""
+        """Return the expected contents at a position, waiting for a write that may have created
+        it.
+        """
         while self._writing and point > self.versions.last.point:
             await self._settled.wait()
         last = self.versions.last.point
         if point > last and (self.exact or life_of(point) > life_of(last)):
-            self.fault("states as the model says", f"{point} is told, and {last} is the last")
+            self.fault(
+                "states match the model", f"{point} was reported, but the last state is {last}"
+            )
         return self.versions.at(point)
 
     async def another_write(self) -> None:
-        """Until the account has changed, or nearly: what a reader must not be confused by."""
+        """Wait briefly for the next write, so that a reader encounters concurrent changes."""
         with suppress(TimeoutError):
             async with asyncio.timeout(ANOTHER_S):
                 await self._settled.wait()
 
     async def settled(self) -> None:
-        """No call is under way whose effect might be seen already."""
+        """Wait until no write is in flight whose effect could already be visible."""
         while self._writing:
             await self._settled.wait()
 
@@ -266,7 +284,7 @@ def _is_large(before: Account | None, call: d.Call) -> bool:
 
 
 def _told(outcome: d.Done | d.Refusal) -> str:
-    """What it says, in a few words."""
+    """Return a short description of an outcome for a transcript."""
     if isinstance(outcome, d.Refusal):
         return outcome.reason
     told = [f"{each.name}={getattr(outcome, each.name)}" for each in fields(outcome)[1:]]

@@ -1,5 +1,7 @@
-"""Readers of lists: page by page, in every order, while mail comes, goes and moves. Who stays is
-told exactly once, and each page shows what was there at its state.
+"""Readers that page through listings in every order while messages are added, moved and removed.
+
+A message that exists throughout must be listed exactly once, and each page must match the account
+at the state that the page reports.
 """
 
 from __future__ import annotations
@@ -15,8 +17,8 @@ from tests.system.readers.versions import EVER, Mail, Version, box_told, differe
 from mailraft.client import MessageOrder
 from mailraft.v1 import message_pb2, search_pb2
 
-PAGES = 8  # that a list is read in, about
-TRIES = 6  # of a page that is refused
+PAGES = 8  # A listing is split into about this many pages.
+TRIES = 6  # A rejected page is attempted this many times.
 WORD = "$seen"
 
 _SORTS = (
@@ -37,7 +39,7 @@ _ORDERS = {
 
 
 async def list_pages(reader: Reader) -> None:
-    """list_messages of one mailbox."""
+    """Page through list_messages for one mailbox and check the counts and the order."""
     box, size = _scope(reader, whole=False)
     if not box:
         return
@@ -49,7 +51,7 @@ async def list_pages(reader: Reader) -> None:
     pages = await _read_all(reader, "list_messages", (box,), box, options)
     for reply, version in pages:
         total = version.boxes[box].total
-        text = f"{reply.total_messages} of {box}, there are {total}"
+        text = f"{box} reports {reply.total_messages} messages, expected {total}"
         reader.check("counts are exact", reply.total_messages == total, text)
     by_uid, descending = _ORDERS[order]
     messages = [message for reply, _ in pages for message in reply.messages]
@@ -57,7 +59,7 @@ async def list_pages(reader: Reader) -> None:
 
 
 async def search_pages(reader: Reader) -> None:
-    """search_messages of one mailbox or all."""
+    """Page through search_messages for one mailbox or the whole account and check the results."""
     box, size = _scope(reader, whole=True)
     chance = reader.chance
     among = _SORTS if box else _SORTS[:-1]
@@ -74,7 +76,7 @@ async def search_pages(reader: Reader) -> None:
 
 
 def _scope(reader: Reader, *, whole: bool) -> tuple[str, int]:
-    """A mailbox, or all (""), and a size of pages that makes a few of it."""
+    """Choose a mailbox, or "" for all mailboxes, and a page size that yields several pages."""
     last = reader.life.versions.last
     box = reader.chance.choice(list(last.boxes)) if last.boxes else ""
     if whole and reader.chance.random() < 0.75:
@@ -86,13 +88,13 @@ def _scope(reader: Reader, *, whole: bool) -> tuple[str, int]:
 async def _read_all(
     reader: Reader, method: str, arguments: Sequence[Any], box: str, options: dict[str, Any]
 ) -> list[Shown]:
-    """All pages; none if it could not be read to its end."""
+    """Read and check all pages of a listing. Return no pages if it could not be completed."""
     pages: list[Shown] = []
     token, tries = "", 0
     begun = reader.life.versions.last.boxes.get(box)
 
     def there(version: Version) -> bool:
-        """The same mailbox still, not one of a later account."""
+        """Return whether the mailbox exists and does not belong to a later account incarnation."""
         found = version.boxes.get(box)
         return not box or (found and found.uid_validity) == (begun and begun.uid_validity)
 
@@ -124,7 +126,7 @@ async def _read_all(
 
 
 def _wanted(arguments: Sequence[Any], options: dict[str, Any]) -> Callable[[Mail], bool]:
-    """What the filter lets through."""
+    """Return a predicate that corresponds to the request's filter."""
     if "only" in options or any(isinstance(each, search_pb2.MessageFilter) for each in arguments):
         return lambda mail: WORD in mail.keywords
     return lambda _: True
@@ -133,7 +135,9 @@ def _wanted(arguments: Sequence[Any], options: dict[str, Any]) -> Callable[[Mail
 def _check_once(
     reader: Reader, pages: list[Shown], box: str, wanted: Callable[[Mail], bool], what: str
 ) -> None:
-    """Who was there at every state from the first page to the last, at one place, is told once."""
+    """Check that each message that stayed in place during the whole listing appears exactly
+    once.
+    """
     points = [version.point for _, version in pages]
     stays: set[tuple[str, int]] | None = None
     for version in reader.life.versions.between(min(points), max(points)):
@@ -144,26 +148,26 @@ def _check_once(
         stays = there if stays is None else stays & there
     told = Counter(message.id for reply, _ in pages for message in reply.messages)
     wrong = {number: told[number] for number, _ in stays or () if told[number] != 1}
-    kind = "who stays is told once" + (" (search)" if what.startswith("search") else " (list)")
-    states = f"{len(pages)} pages at {points}"
-    reader.check(
-        kind, not wrong, f"{what}: {states}: told so often: {dict(list(wrong.items())[:5])}"
+    kind = "unchanged messages are listed once" + (
+        " (search)" if what.startswith("search") else " (list)"
     )
+    states = f"{len(pages)} pages at {points}"
+    reader.check(kind, not wrong, f"{what}: {states}: occurrences: {dict(list(wrong.items())[:5])}")
 
 
 def check_mails(reader: Reader, messages: Sequence[message_pb2.Message], version: Version) -> bool:
-    """Each message is as it was at that state."""
+    """Check that each message matches the expected version, and return whether all of them do."""
     told = {message.id: mail_told(message, exact=version.exact) for message in messages}
     there = {number: version.mails[number] for number in told if number in version.mails}
     wrong = list(differences(told, there))
-    reader.check("messages are as they were", not wrong, f"at {version.point}: {wrong}")
+    reader.check("messages match their state", not wrong, f"at {version.point}: {wrong}")
     return not wrong
 
 
 def _check_order(
     reader: Reader, messages: Sequence[message_pb2.Message], box: str, *, descending: bool
 ) -> None:
-    """By UID in a mailbox, strictly; else by received time."""
+    """Check that messages are in strict UID order for a mailbox, or otherwise in received order."""
 
     def key(message: message_pb2.Message) -> int:
         if not box:
@@ -179,7 +183,7 @@ def _check_order(
 
 
 async def look_at_messages(reader: Reader) -> None:
-    """get_messages by ids, of those that are there and those that are not."""
+    """Check get_messages with random IDs, some of which may have been deleted in the meantime."""
     last = reader.life.versions.last
     ids = reader.chance.sample(list(last.mails), min(5, len(last.mails)))
     if not ids:
@@ -189,21 +193,21 @@ async def look_at_messages(reader: Reader) -> None:
         return
     told = [message.id for message in shown.reply.messages]
     there = [number for number in ids if number in shown.version.mails]
-    reader.check("who is there is found", told == there, f"{ids}: {told}, not {there}")
+    reader.check("existing messages are found", told == there, f"{ids}: {told}, not {there}")
 
 
 async def look_at_usage(reader: Reader) -> None:
-    """get_account: the usage is that of a full count."""
+    """Check that get_account reports the usage that a full count would give."""
     shown = await reader.read("get_account", there=lambda _: True)
     if shown is not None:
         usage, version = shown.reply.usage, shown.version
         told, there = (usage.messages, usage.bytes), (len(version.mails), version.used_bytes)
-        text = f"{told[0]} messages, {told[1]} bytes at {version.point}; there are {there}"
+        text = f"{told[0]} messages, {told[1]} bytes at {version.point}; expected {there}"
         reader.check("usage is exact", told == there, text)
 
 
 async def look_at_boxes(reader: Reader) -> None:
-    """list_mailboxes: all with their counts, as they were at one state that may be shown."""
+    """Check that list_mailboxes matches one of the states that the session is allowed to see."""
     life = reader.life
     least = reader.door.known.get(life.account, (0, ""))[0]
     found = await reader.ask("list_mailboxes", there=lambda _: True)
@@ -216,12 +220,12 @@ async def look_at_boxes(reader: Reader) -> None:
         wrong = list(differences(told, version.boxes))
         if not wrong:
             break
-    text = f"at no state from {least} on; at the last: {wrong}"
-    reader.check("mailboxes are as they were", not wrong, text)
+    text = f"matches no state since {least}; differences from the last: {wrong}"
+    reader.check("mailboxes match their state", not wrong, text)
 
 
 async def look_at_body(reader: Reader) -> None:
-    """fetch_body: the bytes that were delivered."""
+    """Check that fetch_body returns the bytes that were delivered."""
     life = reader.life
     number = reader.chance.choice([*life.versions.last.mails, ""])
     raw = life.raw(number) if number else None
@@ -229,7 +233,7 @@ async def look_at_body(reader: Reader) -> None:
         return
     body = await reader.ask("fetch_body", number, there=lambda version: number in version.mails)
     if body is not None:
-        reader.check("bytes are as they were", body == raw, f"{number}: {body[:50]!r}")
+        reader.check("bodies are unchanged", body == raw, f"{number}: {body[:50]!r}")
 
 
 def _told(options: dict[str, Any]) -> str:

@@ -1,5 +1,6 @@
-"""One read, and whether it kept the promise of its level: it shows at least what it must, and
-exactly what was there at the state that it tells.
+"""Performs single reads and checks them against the guarantee of their consistency level.
+
+A read must be at least as recent as its level requires and must match the state that it reports.
 """
 
 from __future__ import annotations
@@ -23,27 +24,27 @@ NODES = (1, 2, 3)
 PINNED_DEADLINE_S = 3.0
 REST_S = 0.1
 
-There = Callable[[Version], bool]  # whether what a call names is there
+There = Callable[[Version], bool]  # This predicate says whether the target of a call exists.
 _MISSING = (
     errors.MailboxNotFoundError | errors.MessageNotFoundError | errors.UidValidityMismatchError
 )
 
 
 class Shown(NamedTuple):
-    """A reply, and what it has to show."""
+    """A response and the account version that it must match."""
 
     reply: Any
     version: Version
 
 
 class Reader:
-    """Reads one account through one client."""
+    """A reader that checks its reads of one account through one client."""
 
     def __init__(self, life: Life, door: Door, chance: Random) -> None:
         self.life, self.door, self.chance = life, door, chance
 
     def level(self) -> dict[str, Any]:
-        """Mostly the default, which promises a session what it saw."""
+        """Return random read options, most often the default of SESSION consistency."""
         drawn = self.chance.random()
         if drawn < 0.6:
             return {}
@@ -60,17 +61,20 @@ class Reader:
         return {"consistency": Consistency.LOCAL}
 
     def check(self, kind: str, right: object, text: str) -> None:
-        """One promise, looked at once."""
+        """Count one check of a guarantee and report a violation if it does not hold."""
         self.life.check(kind, right, text, self.door.name)
 
     async def rest(self) -> None:
-        """Let something happen."""
+        """Sleep for a short random time so that other tasks make progress."""
         await asyncio.sleep(self.chance.random() * REST_S)
 
     async def read(
         self, method: str, *arguments: Any, there: There, **options: Any
     ) -> Shown | None:
-        """None if it was refused, for a while or since what it names (`there`) is not there."""
+        """Perform a read and check its freshness.
+
+        Return None if the read fails temporarily or its target does not exist.
+        """
         life, door = self.life, self.door
         known, how = door.known.get(life.account, (0, ""))
         began_s = now_s()
@@ -81,13 +85,13 @@ class Reader:
         wanted = Asked(method, arguments, options)
         life.steps.note(door.name, f"{wanted}: state {state}")
         least, why = self._least(options, served, began_s, known, how)
-        kind = f"{_level_name(options)} shows {why}"
-        self.check(kind, state >= least, f"{wanted}: {state}, not {least}")
-        door.learn(life.account, state, "what it read")
+        kind = f"{_level_name(options)} reflects {why}"
+        self.check(kind, state >= least, f"{wanted}: state {state}, expected at least {least}")
+        door.learn(life.account, state, "its earlier read")
         return Shown(reply, await life.version(state))
 
     async def ask(self, method: str, *arguments: Any, there: There, **options: Any) -> Any:
-        """The same where the reply tells no state."""
+        """Call a read method and return its result, or check its error and return None."""
         life, door = self.life, self.door
         known, how = door.known.get(life.account, (0, ""))
         began_s = now_s()
@@ -114,20 +118,22 @@ class Reader:
         known: int,
         how: str,
     ) -> tuple[int, str]:
-        """The state that must be shown at least, and why."""
+        """Return the oldest state that the read is allowed to report, and the reason."""
         level = options.get("consistency", Consistency.SESSION)
         complete = level == Consistency.QUORUM and served is not None and served.complete
-        found = [(0, "some state")]
+        found = [(0, "any state")]
         if level == Consistency.SESSION:
             found.append((known, how))
         if level == Consistency.LINEARIZABLE or complete:
-            found.append((self.life.acked(began_s), "all that was acknowledged"))
+            found.append((self.life.acked(began_s), "all acknowledged writes"))
         if level == Consistency.BOUNDED:
             bound_s = options["max_staleness_ms"] / 1000
-            found.append((self.life.acked(began_s - bound_s), "all that is older than the bound"))
+            found.append((self.life.acked(began_s - bound_s), "all writes older than the bound"))
         if served is not None and served.consistency_met:
             age_s = served.age_ms / 1000
-            found.append((self.life.acked(began_s - age_s), "all that is older than it says to be"))
+            found.append(
+                (self.life.acked(began_s - age_s), "all writes older than its reported age")
+            )
         return max(found, key=lambda each: each[0])
 
     async def _refused(
@@ -138,8 +144,9 @@ class Reader:
         known: int,
         there: There,
     ) -> None:
-        """Right if what it names was not there, at any state that it may have shown. known: the
-        state that it named.
+        """Check that the read's target was missing in at least one state that the read may report.
+
+        `known` is the state that the request referred to.
         """
         life, (least, why) = self.life, must
         await life.settled()
@@ -148,17 +155,20 @@ class Reader:
             case errors.AccountNotFoundError():
                 right = not all(version.there for version in versions)
                 if known and "consistency" not in wanted.options:
-                    self.door.learn(life.account, gone_after(known), "that it is gone")
+                    self.door.learn(life.account, gone_after(known), "the account's deletion")
             case errors.StateTooOldError():
                 right = life_of(versions[-1].point) > life_of(known)
             case _:
                 named = isinstance(error, _MISSING)
                 right = named and any(each.there and not there(each) for each in versions)
-        kind = f"{type(error).__name__} only where it is so"
-        self.check(kind, right, f"{wanted}: {error!r}; {why} is from {least} on")
+        kind = f"{type(error).__name__} is justified"
+        self.check(kind, right, f"{wanted}: {error!r}; {why} requires at least state {least}")
 
     def _state_of(self, reply: Any) -> tuple[int, common_pb2.Served | None]:
-        """Of an account its last MODSEQ."""
+        """Return the position and serving details of a response.
+
+        An Account uses its highest MODSEQ.
+        """
         if not isinstance(reply, account_pb2.Account):
             return self.life.point(reply.state), reply.served
         made = tokens.decode_state(reply.etag.removeprefix("E"))

@@ -1,4 +1,4 @@
-"""What a run did and what it found: counts, and the first transcripts of each kind of fault."""
+"""The report of a reader run, with counters and the first transcripts of each violation type."""
 
 from __future__ import annotations
 
@@ -14,32 +14,32 @@ STEPS_KEPT = 15
 
 @dataclass
 class Report:
-    """began_s: times of transcripts count from here."""
+    """The counters of one run. Transcript timestamps are relative to the start of the run."""
 
     seed: int
     began_s: float = field(default_factory=time.monotonic)
     calls: Counter[str] = field(default_factory=Counter)
     checks: Counter[str] = field(default_factory=Counter)
-    passing: Counter[str] = field(default_factory=Counter)  # errors that may come, by their name
+    passing: Counter[str] = field(default_factory=Counter)  # temporary errors, by type name
     storms: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
 
     def fault(self, kind: str, text: str, steps: Iterable[str]) -> None:
-        """Something that a promise rules out: told at once."""
+        """Count a violation and print its transcript if it is among the first of its kind."""
         self.faults[kind] += 1
         if self.faults[kind] <= TOLD_OF_A_KIND:
             lines = "\n".join(f"    {step}" for step in steps)
-            print(f"FAULT {kind} (seed {self.seed}): {text}\n{lines}", flush=True)
+            print(f"VIOLATION {kind} (seed {self.seed}): {text}\n{lines}", flush=True)
 
     def now(self) -> str:
-        """For a transcript."""
+        """Return the elapsed time, formatted for a transcript."""
         return f"{time.monotonic() - self.began_s:8.3f}"
 
     def __str__(self) -> str:
         counts = {
             "calls": self.calls,
             "checks": self.checks,
-            "passing errors": self.passing,
+            "temporary errors": self.passing,
             "storms": self.storms,
             "faults": self.faults,
         }
@@ -51,19 +51,19 @@ class Report:
 
 
 class Steps:
-    """The last steps of an account's life, by who took them."""
+    """A transcript of the most recent steps on one account, kept per client."""
 
     def __init__(self, report: Report) -> None:
         self._report = report
         self._steps: dict[str, deque[str]] = {}
 
     def note(self, who: str, text: str) -> None:
-        """One step more."""
+        """Record a step taken by the named client."""
         steps = self._steps.setdefault(who.partition(" (")[0], deque(maxlen=STEPS_KEPT))
         steps.append(f"{self._report.now()} {who}: {text}")
 
     def of(self, *names: str) -> list[str]:
-        """Of these, in their order in time."""
+        """Return the recorded steps of the named clients in chronological order."""
         who = dict.fromkeys(name.partition(" (")[0] for name in names)
         each = [self._steps.get(name, ()) for name in who]
         return list(merge(*each))

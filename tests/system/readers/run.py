@@ -1,5 +1,6 @@
-"""Random calls of the client beside the model, with readers that follow, while processes die:
-`make readers MINUTES=60 SEED=7`.
+"""Checks random client calls and concurrent readers against a model while processes are killed.
+
+Run it with `make readers MINUTES=60 SEED=7`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from tests.system.readers.whole import count_accounts
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
-ACCOUNTS = 4  # at a time
+ACCOUNTS = 4  # This many accounts are in use at once.
 SHARDS = 2
 
 
@@ -33,8 +34,10 @@ async def run(
     stormy: bool = True,
     enough: Callable[[], bool] = lambda: False,
 ) -> None:
-    """On a new cluster in `folder`. The report is told all, also if this ends with an error.
-    enough: ends it early.
+    """Run the workload on a new cluster in the given directory for the given time.
+
+    The report is filled in even if the run raises an exception. The run ends early once `enough`
+    returns true.
     """
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(LocalCluster(folder, LocalOptions(shards=SHARDS)))
@@ -67,11 +70,11 @@ async def run(
 
 
 def main(argv: list[str]) -> int:
-    """Prints what was done and found; 1 if a promise was broken."""
+    """Run the workload, print the report, and return 1 if a guarantee was violated."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
-    parser.add_argument("--calm", action="store_true", help="no process is killed or frozen")
+    parser.add_argument("--calm", action="store_true", help="do not kill or freeze any process")
     options = parser.parse_args(argv)
     report = Report(options.seed)
     with tempfile.TemporaryDirectory(prefix="mailraft-readers-") as folder:

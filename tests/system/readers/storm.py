@@ -1,4 +1,4 @@
-"""What happens to the processes meanwhile: one at a time is killed and started again, or frozen."""
+"""Fault injection that kills and restarts, or freezes, one random process at a time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ FROZEN_S = (0.1, 3.0)
 
 
 async def rage(cluster: LocalCluster, report: Report, *, calm: bool) -> None:
-    """Until it is cancelled; then every process runs. calm: only look whether they all do."""
+    """Inject faults until cancelled, leaving every process running afterwards.
+
+    If `calm` is set, only check that the cluster stays ready.
+    """
     chance = Random(report.seed)
     while True:
         await asyncio.sleep(chance.uniform(*QUIET_S))
@@ -34,13 +37,13 @@ async def rage(cluster: LocalCluster, report: Report, *, calm: bool) -> None:
         try:
             await cluster.wait_ready()
         except NotReadyError as error:
-            report.fault("the cluster serves again", str(error), ())
+            report.fault("the cluster recovers", str(error), ())
             for child in cluster.ended():
                 cluster.start_again(child)
 
 
 async def _victim(cluster: LocalCluster, chance: Random) -> Child:
-    """Any process, and leaders more often than others."""
+    """Choose a random process, with a higher probability for leaders."""
     children = {child.name: child for child in cluster.children()}
     leaders = [f"n{node}" for node in (await cluster.leaders()).values()]
     return children[chance.choice([*children, *leaders])]

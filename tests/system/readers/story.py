@@ -1,5 +1,6 @@
-"""One account from its creation to its deletion: a writer, readers that follow, and heirs of the
-writer's session.
+"""The workload that takes accounts from creation to deletion.
+
+Each account has one writer, concurrent readers, and clients that take over the writer's session.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.common.interfaces import replica_id
 
 CALLS = (20, 80)
-LARGE_CALLS = (6, 20)  # before and after the deletion of a large mailbox
-READING = 2  # tasks
-BOXES = 4  # to begin with, at most
-LARGE = 4  # one life of so many has a large mailbox
+LARGE_CALLS = (6, 20)  # This many calls precede and follow the deletion of a large mailbox.
+READING = 2  # Each account has this many reader tasks.
+BOXES = 4  # An account starts with at most this many mailboxes.
+LARGE = 4  # One in this many accounts has a large mailbox.
 PAUSE_S = 0.05
-AGAIN = 0.3  # of the accounts are made again after their deletion
-AFTERWARDS_S = 0.2  # readers still look for one that is gone
+AGAIN = 0.3  # This is the probability that a deleted account is created again.
+AFTERWARDS_S = 0.2  # Readers keep querying a deleted account for this long.
 
 _LOOKS: tuple[Callable[[Reader], Awaitable[None]], ...] = (
     pages.list_pages,
@@ -47,7 +48,10 @@ _LOOKS: tuple[Callable[[Reader], Awaitable[None]], ...] = (
 
 
 class Story:
-    """pens write, doors read. over: when those that are not at their end hurry there."""
+    """The account workload, with one set of clients for writing and one for reading.
+
+    Once `over` returns true, the remaining accounts skip ahead to their deletion.
+    """
 
     def __init__(
         self,
@@ -61,7 +65,7 @@ class Story:
         self.index = Index(self.lives, len(cluster.map.shards))
 
     async def go_on(self, report: Report, first: int) -> None:
-        """One account after the other. Every life has a seed of its own."""
+        """Run one account after another, each with its own random seed."""
         for number in itertools.count():
             if self._over():
                 return
@@ -71,7 +75,7 @@ class Story:
             report.checks["lives"] += 1
 
     async def tell(self, account: str, report: Report, *, large: bool) -> None:
-        """Everything that is found goes into the report; nothing is left of the account."""
+        """Run one account from creation to deletion and record any violation in the report."""
         chance = Random(account)
         life = Life(account, self._pens, report, chance)
         tasks: list[asyncio.Task[None]] = []
@@ -84,11 +88,11 @@ class Story:
                 tasks.append(await self._live(life, large=large))
                 if chance.random() > AGAIN or self._over():
                     break
-                large = False  # another one of that name
+                large = False  # The account is created again under the same name.
             await asyncio.sleep(AFTERWARDS_S)
             life.over = True
             _, waiting = await asyncio.wait(tasks, timeout=CAUGHT_UP_S)
-            life.check("readers of an account end with it", not waiting, f"{waiting}")
+            life.check("readers stop when the account is deleted", not waiting, f"{waiting}")
         except EndedError:
             pass
         finally:
@@ -104,7 +108,7 @@ class Story:
                 task.result()
 
     async def _live(self, life: Life, *, large: bool) -> asyncio.Task[None]:
-        """From a creation to the deletion; who watched."""
+        """Run one incarnation of the account and return the task that watches it."""
         indexed = self.index.complete
         await life.write(d.CreateAccount(life.account))
         doors = [door for door in self._doors if isinstance(door.client, AsyncClient)]
@@ -138,7 +142,10 @@ class Story:
             await self._some_calls(life, chance.randrange(*CALLS))
 
     async def _call(self, life: Life, call: d.Call) -> None:
-        """While the store still clears a mailbox, a look at what that may disturb."""
+        """Execute a write.
+
+        If it starts a mailbox cleanup, test usage and undelete during the cleanup.
+        """
         await life.write(call)
         if not life.clearing:
             return
@@ -163,7 +170,7 @@ class Story:
                 await asyncio.sleep(chance.random() * PAUSE_S)
 
     async def _read(self, life: Life, chance: Random) -> None:
-        """Until the account is gone, and a little longer."""
+        """Run random reads until shortly after the account has been deleted."""
         follower = Follower(Reader(life, chance.choice(self._doors), chance))
         of_box = BoxFollower(Reader(life, chance.choice(self._doors), chance))
         while not life.over:
@@ -178,12 +185,12 @@ class Story:
             await reader.rest()
 
     async def _hand_over(self, life: Life) -> None:
-        """Another client takes the writer's session over, and sees all that it wrote, at whatever
+        """Check that a new client with the writer's session token sees all writes at every
         replica.
         """
         token = self._pens[0].client.session.token
         point = life.versions.last.point
-        known = {life.account: (point, "what its token was of")}
+        known = {life.account: (point, "the state in its token")}
         targets = [self._cluster.address_of(node) for node in self._cluster.nodes]
         session = Session.from_token(token)
         certs = self._cluster.certs_folder

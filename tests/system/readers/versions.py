@@ -1,6 +1,6 @@
-"""An account at each state that it had, as readers are shown it: made of the model after each call.
+"""Snapshots of an account as readers should see it, taken from the model after each write.
 
-A reply tells its state, so it can be compared with exactly what was there then.
+Every response reports its state, so it can be compared with the snapshot of exactly that state.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ import mail_model
 from mailraft.v1 import mailbox_pb2, message_pb2
 from mailraft.wire import tokens
 
-TOLD_MAX = 4  # differences
-EVER = 1 << 62  # above every state
-LIFE = 1_000_000  # far more than an account has states here
+TOLD_MAX = 4  # A report lists at most this many differences.
+EVER = 1 << 62  # This position is greater than that of any state.
+LIFE = 1_000_000  # No incarnation in these tests has this many states.
 
 
 class Place(NamedTuple):
-    """MODSEQs are 0 where the store's own work raises them too."""
+    """A message's membership in a mailbox. Its MODSEQ is 0 if background cleanup may change it."""
 
     uid: int
     deleted: bool
@@ -30,7 +30,7 @@ class Place(NamedTuple):
 class Mail(NamedTuple):
     size_bytes: int
     keywords: tuple[str, ...]
-    places: Mapping[str, Place]  # by mailbox
+    places: Mapping[str, Place]  # keyed by mailbox ID
     modseq: int
 
 
@@ -48,7 +48,11 @@ class Box(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """Ids are the API's. point: of the state (Points). exact: every MODSEQ is known."""
+    """The contents of an account at one state, keyed by the IDs that the API uses.
+
+    `point` is the position of the state in the account's history. `exact` is true if the model
+    knows every MODSEQ.
+    """
 
     point: int
     there: bool = True
@@ -61,7 +65,7 @@ class Version:
         return sum(mail.size_bytes for mail in self.mails.values())
 
     def listed(self, box: str) -> dict[str, Mail]:
-        """What a mailbox holds; none: the whole account."""
+        """Return the messages of a mailbox, or of the whole account if `box` is empty."""
         if not box:
             return dict(self.mails)
         mails = self.mails.items()
@@ -69,7 +73,7 @@ class Version:
 
 
 def mail_told(message: message_pb2.Message, *, exact: bool) -> Mail:
-    """A message of a reply."""
+    """Convert a message in a response into the form that is compared with the model."""
     places = {
         each.mailbox_id: Place(each.uid, each.deleted, each.modseq if exact else 0)
         for each in message.memberships
@@ -79,7 +83,7 @@ def mail_told(message: message_pb2.Message, *, exact: bool) -> Mail:
 
 
 def box_told(box: mailbox_pb2.Mailbox, *, exact: bool) -> Box:
-    """A mailbox of a reply."""
+    """Convert a mailbox in a response into the form that is compared with the model."""
     return Box(
         box.name,
         box.parent_id,
@@ -94,7 +98,9 @@ def box_told(box: mailbox_pb2.Mailbox, *, exact: bool) -> Box:
 
 
 def plain(mails: Mapping[str, Mail]) -> dict[str, Mail]:
-    """Without MODSEQs, to compare versions that know them with others."""
+    """Return the messages with zeroed MODSEQs, so that exact and inexact versions can be
+    compared.
+    """
     return {
         number: mail._replace(
             modseq=0,
@@ -105,15 +111,17 @@ def plain(mails: Mapping[str, Mail]) -> dict[str, Mail]:
 
 
 class Points:
-    """Numbers the states of an account through all its lives: 2,000,017 is MODSEQ 17 of the second.
-    The last of a life is that it is gone.
+    """A numbering of an account's states across all of its incarnations.
+
+    For example, 2,000,017 is MODSEQ 17 of the second incarnation. The last number of each
+    incarnation represents its deletion.
     """
 
     def __init__(self) -> None:
         self._lives: list[tuple[int, int]] = []
 
     def of(self, state: tokens.State) -> int:
-        """Of a state that a reply told. Lives are told in their order."""
+        """Return the position of a state. Incarnations are numbered in the order first seen."""
         if state.incarnation not in self._lives:
             self._lives.append(state.incarnation)
         life = self._lives.index(state.incarnation) + 1
@@ -121,12 +129,15 @@ class Points:
 
 
 def gone_after(point: int) -> int:
-    """The end of the life that a state is of."""
+    """Return the position that represents the deletion of the incarnation that contains `point`."""
     return (life_of(point) + 1) * LIFE - 1
 
 
 def life_of(point: int) -> int:
-    """The first is 1; before it there is nothing."""
+    """Return the incarnation number of a position, starting at 1.
+
+    It is 0 before the first creation.
+    """
     return point // LIFE
 
 
@@ -138,7 +149,7 @@ def version_of(
     *,
     exact: bool,
 ) -> Version:
-    """What readers are shown of the model as it is. What stayed as it was is the same object."""
+    """Return a snapshot of the model account, sharing unchanged messages with the previous one."""
     mails = {}
     for mail in account.mails.values():
         places = {
@@ -177,7 +188,7 @@ def _box(
 
 
 class Versions:
-    """In the order of their states. Before the first there is no account."""
+    """The snapshots of an account in state order, starting with one in which it does not exist."""
 
     def __init__(self) -> None:
         self._all = [Version(0, there=False)]
@@ -188,7 +199,7 @@ class Versions:
         return self._all[-1]
 
     def add(self, version: Version) -> None:
-        """One more; in the place of the last if the call changed nothing."""
+        """Append a snapshot, or replace the last one if the call did not change the state."""
         if version.point == self._points[-1]:
             self._all[-1] = version
             return
@@ -196,18 +207,18 @@ class Versions:
         self._points.append(version.point)
 
     def at(self, point: int) -> Version:
-        """What a state shows."""
+        """Return the snapshot that is in effect at the given position."""
         return self._all[bisect_right(self._points, point) - 1]
 
     def between(self, low: int, high: int) -> Iterator[Version]:
-        """All that were there from one state to another, both among them."""
+        """Yield every snapshot in effect from position `low` to position `high`, inclusive."""
         first = bisect_right(self._points, low) - 1
         yield from self._all[first : bisect_right(self._points, high)]
 
 
 def differences(told: Mapping[str, object], there: Mapping[str, object]) -> list[str]:
-    """What is told otherwise than it is, of the first few."""
+    """Describe the first few keys whose reported value differs from the expected one."""
     keys = [*there, *(key for key in told if key not in there)]
     wrong = [key for key in keys if told.get(key) != there.get(key)]
-    found = [f"{key}: told {told.get(key)}, there is {there.get(key)}" for key in wrong[:TOLD_MAX]]
+    found = [f"{key}: got {told.get(key)}, expected {there.get(key)}" for key in wrong[:TOLD_MAX]]
     return [*found, f"and {len(wrong) - TOLD_MAX} more"] if len(wrong) > TOLD_MAX else found

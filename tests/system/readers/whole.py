@@ -1,6 +1,4 @@
-"""Readers of more than one account: an index that is kept by watching shards, and the list of all
-accounts.
-"""
+"""Readers that span accounts: an index maintained with watch_shard, and the account listing."""
 
 from __future__ import annotations
 
@@ -16,22 +14,23 @@ from tests.system.readers.versions import EVER, LIFE, Version, differences, life
 from mailraft.client import AsyncClient, Consistency, ObjectType
 from mailraft.v1 import change_pb2
 
-CAUGHT_UP_S = 60.0  # a shard tells the last change within this
+# A shard watch that has not reported the last change after this long is considered stuck.
+CAUGHT_UP_S = 60.0
 COUNT_EVERY_S = 2.0
 WHO = "index"
 
 
 class Index:
-    """All messages of the accounts that live, each with the state that it was told at last."""
+    """An index of the messages of all active accounts, with the state of each one's last change."""
 
     def __init__(self, lives: Mapping[str, Life], shards: int) -> None:
         self._lives, self._shards = lives, shards
         self._begun: set[int] = set()
-        self._told: dict[str, dict[str, int]] = {}  # by account
-        self._reached: dict[str, int] = {}  # the last state of each account
+        self._told: dict[str, dict[str, int]] = {}  # keyed by account
+        self._reached: dict[str, int] = {}  # the last reported state of each account
 
     async def watch(self, client: AsyncClient, shard: int) -> None:
-        """Until it is cancelled."""
+        """Apply the changes of one shard to the index until cancelled."""
         async with aclosing(client.watch_shard(shard)) as responses:
             async for response in responses:
                 self._begun.add(shard)
@@ -40,32 +39,34 @@ class Index:
 
     @property
     def complete(self) -> bool:
-        """Every shard is watched: an account that is made from now on is in it."""
+        """Whether every shard is being watched, so that any account created from now on is
+        indexed.
+        """
         return len(self._begun) == self._shards
 
     async def check(self, life: Life) -> None:
-        """Nothing is written there any more: the index has what a listing shows."""
+        """Check that the index matches the account's contents after writes have stopped."""
         last, until_s = life.versions.last, now_s() + CAUGHT_UP_S
         while self._reached.get(life.account, 0) < last.point:
             if now_s() > until_s:
                 break
             await asyncio.sleep(0.02)
         reached, told = self._reached.get(life.account, 0), self._told.get(life.account, {})
-        text = f"{reached} is told after {CAUGHT_UP_S:.0f} s, {last.point} is the last"
-        life.check("watch_shard tells the last change", reached >= last.point, text, WHO)
+        text = f"reported {reached} after {CAUGHT_UP_S:.0f} s, but the last state is {last.point}"
+        life.check("watch_shard reports the last change", reached >= last.point, text, WHO)
         there = {number: life.versions.last.mails[number].modseq for number in last.mails}
-        if not last.exact:  # the store's own work is told by and by
+        if not last.exact:  # Background cleanup is reported gradually.
             told = {number: 0 for number in told if number in there}
         wrong = list(differences({number: point % LIFE for number, point in told.items()}, there))
-        life.check("watch_shard leaves nothing out", not wrong, f"at {last.point}: {wrong}", WHO)
+        life.check("watch_shard is complete", not wrong, f"at {last.point}: {wrong}", WHO)
 
     def forget(self, account: str) -> None:
-        """It is gone."""
+        """Remove a deleted account from the index."""
         self._told.pop(account, None)
         self._reached.pop(account, None)
 
     def _take(self, change: change_pb2.ShardChange) -> None:
-        """Some may come again after a stream broke."""
+        """Apply one change, which may be a repetition after the stream was interrupted."""
         life = self._lives.get(change.account_id)
         if life is None:
             return
@@ -82,8 +83,9 @@ class Index:
 
 
 async def count_accounts(client: AsyncClient, lives: Mapping[str, Life]) -> None:
-    """Now and then, until it is cancelled: who is there all the time is listed once, who is gone
-    never.
+    """List the accounts periodically until cancelled, and check each listing.
+
+    An account that exists throughout must appear once, and a deleted account must not appear.
     """
     while True:
         await asyncio.sleep(COUNT_EVERY_S)
@@ -104,5 +106,7 @@ async def count_accounts(client: AsyncClient, lives: Mapping[str, Life]) -> None
 def _check_listed(life: Life, before: Version, times: int) -> None:
     there = {version.there for version in life.versions.between(before.point, EVER)}
     if len(there) == 1:
-        text = f"listed {times} times, {'there' if before.there else 'gone'} since {before.point}"
+        text = (
+            f"listed {times} times, {'present' if before.there else 'deleted'} since {before.point}"
+        )
         life.check("accounts are listed once", times == there.pop(), text, WHO)

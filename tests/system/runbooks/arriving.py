@@ -1,4 +1,4 @@
-"""Mail that arrives all the time while an operator works, and what became of every message."""
+"""A delivery workload that runs while a runbook is rehearsed, and a tally of its messages."""
 
 from __future__ import annotations
 
@@ -15,27 +15,28 @@ from mailraft.wire import errors
 from recorded import now_ms
 
 SENDERS, PAUSE_S = 4, 0.05
-TRY_S = 5.0  # a sender tries again under the same request id, as an SMTP queue does
+# After this timeout, a sender retries with the same request ID, as an SMTP queue would.
+TRY_S = 5.0
 
 
 @dataclass(slots=True)
 class Mail:
-    """One message on its way to an account."""
+    """A message that the workload sent to an account."""
 
     account: str
     raw: bytes
-    acked_ms: int = 0  # 0: not yet
+    acked_ms: int = 0  # It is 0 until the delivery is acknowledged.
 
 
 @dataclass(slots=True)
 class Account:
-    """What became of everything that was acknowledged."""
+    """The result of comparing the sent messages with the stored ones."""
 
     acknowledged: int = 0
     lost: list[Mail] = field(default_factory=list)
     doubled: int = 0
-    altered: int = 0  # with other bytes than were sent, or never sent
-    unknown: int = 0  # there without having been acknowledged: on their way at the end
+    altered: int = 0  # These have different bytes or were never sent.
+    unknown: int = 0  # These are stored, but were still unacknowledged when the workload ended.
 
     def __str__(self) -> str:
         return (
@@ -45,7 +46,7 @@ class Account:
 
 
 class Arriving:
-    """`async with`: mail comes until the block ends. pause() holds it back, resume() goes on."""
+    """An async context manager that delivers messages continuously and can be paused."""
 
     def __init__(
         self, client: Callable[[], AsyncClient], accounts: Sequence[str], seed: int = 11
@@ -76,7 +77,7 @@ class Arriving:
         return sum(each.acked_ms > 0 for each in self.mails)
 
     async def more(self, count: int) -> None:
-        """Wait until so many more were acknowledged."""
+        """Wait until `count` more deliveries have been acknowledged."""
         wanted = self.acknowledged + count
         async with asyncio.timeout(120):
             while self.acknowledged < wanted:  # noqa: ASYNC110  # no event
@@ -102,7 +103,7 @@ class Arriving:
 async def account_for(
     client: AsyncClient, mails: Sequence[Mail], but: Collection[bytes] = ()
 ) -> Account:
-    """Look for every message by its bytes. but: what is there besides, and not meant."""
+    """Compare the sent messages with the stored ones by content, ignoring those in `but`."""
     found = Account(acknowledged=sum(each.acked_ms > 0 for each in mails))
     for account in sorted({each.account for each in mails}):
         there: Counter[bytes] = Counter()

@@ -1,4 +1,4 @@
-"""A cluster of real processes that an operator works on by the book."""
+"""Fixtures that provide a real cluster on which an operator's runbook is rehearsed."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from mailraft.wire import errors
 from runbook import Rehearsal
 
 STOP_S = 10.0
-LOST_S = 40.0  # until leaders that hear nobody fall back, and are not asked for any more
+LOST_S = 40.0  # This is long enough for leaders without a quorum to step down and be forgotten.
 
 
 class Site:
-    """The machines of a rehearsal: a local cluster, and nodes that were added to it by hand."""
+    """The environment of a runbook rehearsal: a local cluster and any nodes added by hand."""
 
     def __init__(self, cluster: LocalCluster, folder: Path) -> None:
         self.cluster, self.folder, self.desk = cluster, folder, folder / "desk"
@@ -39,7 +39,10 @@ class Site:
         self.taken: list[int] = []
 
     def rehearsal(self, names: Mapping[str, str] = MappingProxyType({})) -> Rehearsal:
-        """names: more of what a page says, to what it is here."""
+        """Return a runbook runner.
+
+        `names` maps further strings on the page to their local values.
+        """
         environment = {"MAILRAFT_SERVER": self.cluster.router_address, "MAILRAFT_CERTS": "certs"}
         return Rehearsal(self.desk, environment, {**self._names(), **names}, self._control)
 
@@ -48,7 +51,7 @@ class Site:
             "10.0.0.9:7400": self.cluster.router_address,
             "/srv/backup": str(self.store),
             "/etc/mailraft/certs": str(self.cluster.certs_folder),
-            "-o mailraft -g mailraft ": "",  # there is no such user here
+            "-o mailraft -g mailraft ": "",  # This user does not exist in tests.
         }
         [*fresh] = ports.choose(2)
         for number, port in zip((4, 5), fresh, strict=True):
@@ -59,7 +62,7 @@ class Site:
 
     @property
     def store(self) -> Path:
-        """Where backups go."""
+        """The directory of the backup store."""
         return self.folder / "store"
 
     async def _control(self, doing: str, unit: str) -> None:
@@ -79,7 +82,7 @@ class Site:
             self.cluster.start(node)
 
     def _begin(self, node: int) -> None:
-        """A node that was added: its settings lie on the desk, in a folder of its own."""
+        """Start an added node from its configuration in the operator's working directory."""
         [config] = [
             each
             for each in self.desk.glob("*/node.toml")
@@ -90,32 +93,32 @@ class Site:
         child.start()
 
     async def mailraft(self, *arguments: str, expect: int = 0, typed: str = "") -> str:
-        """A command that is not on the page: what it prints, errors too."""
+        """Run a command that is not part of the runbook and return its output, including errors."""
         where = ("--server", self.cluster.router_address, "--certs", str(self.desk / "certs"))
         return await commands.run(*arguments, *where, expect=expect, typed=typed)
 
     async def map(self) -> cluster_pb2.ClusterMap:
-        """The newest."""
+        """Return the latest cluster map."""
         async with self._operator() as operator:
             return await operator.newest_map()
 
     def client(self) -> AsyncClient:
-        """With the certificates that the operator has."""
+        """Return a client that uses the operator's certificates."""
         address, folder = self.cluster.router_address, self.desk / "certs"
         return AsyncClient(address, certs=folder, deadline_s=30)
 
     def hand_out(self) -> None:
-        """What is on the operator's machine comes to every host."""
+        """Copy the operator's certificates to every host."""
         assert self.cluster.certs_folder is not None
         for file in (self.desk / "certs").glob("*"):
             shutil.copy(file, self.cluster.certs_folder)
 
     async def until_silent(self, node: int) -> None:
-        """Wait until the controller knows that a node does not answer."""
+        """Wait until the controller reports that the node does not respond."""
         await self.until_alarm(f"node-silent/{node}")
 
     async def until_alarm(self, wanted: str) -> None:
-        """Wait for an alarm."""
+        """Wait for an alarm whose ID starts with `wanted`."""
         async with self._operator() as operator, asyncio.timeout(LOST_S):
             while True:
                 alarms = (await operator.status()).alarms
@@ -124,7 +127,7 @@ class Site:
                 await asyncio.sleep(0.5)
 
     async def until_lost(self, node: int) -> None:
-        """Wait until a node that is left hears no leader of anything any more."""
+        """Wait until every Raft group has lost its quorum and `node` is the only survivor."""
         async with self._operator() as operator, asyncio.timeout(LOST_S):
             while True:
                 await asyncio.sleep(0.5)
@@ -132,7 +135,7 @@ class Site:
                     try:
                         planned = await asked.look()
                     except errors.QuorumUnavailableError:
-                        continue  # it was started a moment ago
+                        continue  # The node has only just started.
                 if len(planned.lost) == len(self.cluster.map.shards) + 1:
                     survivors = [each.survivor for each in planned.lost if each.survivor]
                     assert {node_of(each.replica_id) for each in survivors} == {node}
@@ -142,7 +145,7 @@ class Site:
         return Operator(self.cluster.router_address, self.cluster.credentials())
 
     async def close(self) -> None:
-        """Stop what was added."""
+        """Stop the nodes that were added by hand."""
         for child in self._added.values():
             child.terminate()
         await asyncio.gather(*(child.stopped(STOP_S) for child in self._added.values()))
@@ -150,7 +153,7 @@ class Site:
 
 @asynccontextmanager
 async def site_of(folder: Path, options: LocalOptions) -> AsyncIterator[Site]:
-    """Ready, with nothing in it."""
+    """Yield the rehearsal environment for a new, ready and empty cluster."""
     async with LocalCluster(folder / "cluster", options) as cluster:
         await cluster.wait_ready()
         site = Site(cluster, folder)
@@ -162,6 +165,6 @@ async def site_of(folder: Path, options: LocalOptions) -> AsyncIterator[Site]:
 
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
-    """Three nodes and a router, with two shards."""
+    """Yield the rehearsal environment for three nodes, a router and two shards."""
     async with site_of(tmp_path, LocalOptions(nodes=3, shards=2)) as made:
         yield made

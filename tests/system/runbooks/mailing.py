@@ -1,16 +1,16 @@
-"""Mail that a rehearsal delivers before, and looks for behind."""
+"""Helpers that deliver messages before a runbook rehearsal and verify them afterwards."""
 
 from __future__ import annotations
 
 from mailraft.client import AsyncClient, Consistency
 
 ACCOUNTS, MESSAGES = 8, 5
-# Message ids by account, acknowledged.
+# The IDs of the acknowledged messages, keyed by account.
 Kept = dict[str, set[str]]
 
 
 async def delivered(client: AsyncClient, accounts: int = ACCOUNTS) -> Kept:
-    """Some mail for some accounts."""
+    """Create accounts, deliver a few messages to each, and return the message IDs."""
     found: Kept = {}
     for number in range(accounts):
         account = f"user-{number}"
@@ -24,18 +24,18 @@ async def delivered(client: AsyncClient, accounts: int = ACCOUNTS) -> Kept:
 
 
 async def listed(client: AsyncClient, account: str) -> set[str]:
-    """What is there, by a linearizable read."""
+    """Return the IDs of the messages in the account's INBOX, using a linearizable read."""
     consistency = Consistency.LINEARIZABLE
     return {each.id async for each in client.iter_messages(account, consistency=consistency)}
 
 
 async def check(client: AsyncClient, kept: Kept) -> None:
-    """All of it is there, and nothing else."""
+    """Assert that each account contains exactly the recorded messages."""
     for account, ids in kept.items():
         assert await listed(client, account) == ids, account
 
 
 async def more(client: AsyncClient, kept: Kept, account: str = "user-0") -> None:
-    """One mail more is taken."""
+    """Deliver one more message and record its ID."""
     receipt = await client.deliver(b"Subject: more\r\n\r\n", to=[account])
     kept[account].add(receipt.recipients[0].message_id)

@@ -1,4 +1,4 @@
-"""docs/runbooks/accidental-deletion.md: messages, a mailbox, an account."""
+"""Rehearses docs/runbooks/accidental-deletion.md for messages, a mailbox and an account."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from recorded import now_ms
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 
-PAUSE_S = 1.5  # the page's times are whole seconds
+PAUSE_S = 1.5  # The runbook's timestamps have a resolution of one second.
 MAILS, KEPT = {f"mail {each}" for each in range(5)}, {f"kept {each}" for each in range(2)}
 
 
 async def used(client: AsyncClient, account: str) -> None:
-    """Five messages in the INBOX, two of them seen, and two in another mailbox."""
+    """Create an account with five INBOX messages, two of them seen, and two in another mailbox."""
     await client.create_account(account)
     kept = await client.create_mailbox(account, "Kept")
     for number in range(5):
@@ -34,7 +34,7 @@ async def used(client: AsyncClient, account: str) -> None:
 
 
 async def deleted(client: AsyncClient, account: str) -> None:
-    """The accident."""
+    """Simulate the accident by expunging all messages and deleting the second mailbox."""
     for mailbox in await client.list_mailboxes(account):
         page = await client.list_messages(account, mailbox.id, page_size=50)
         if page.messages:
@@ -44,13 +44,13 @@ async def deleted(client: AsyncClient, account: str) -> None:
 
 
 def utc(time_ms: int) -> str:
-    """As a page writes it."""
+    """Format a time as the runbook does."""
     at = dt.datetime.fromtimestamp(time_ms / 1000, dt.UTC)
     return at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-async def test_by_the_book(site: Site) -> None:
-    """Undeleted at once; then as it was, beside and in place; then an account that was deleted."""
+async def test_runbook(site: Site) -> None:
+    """Undelete, restore into a copy, restore in place and restore of a deleted account all work."""
     where = (*commands.where(site.cluster), "--store", str(site.store))
     stream = commands.Background(site.folder / "stream.log", "backup", "stream", *where)
     try:
@@ -91,7 +91,7 @@ async def test_by_the_book(site: Site) -> None:
 
 
 async def subjects(client: AsyncClient, account: str) -> dict[str, set[str]]:
-    """Of what used() has made, by mailbox."""
+    """Return the subjects of the sample messages in each mailbox."""
     found = {}
     for mailbox in await client.list_mailboxes(account):
         mails = client.iter_messages(account, mailbox.id, view=MessageView.ENVELOPE)
@@ -102,7 +102,7 @@ async def subjects(client: AsyncClient, account: str) -> dict[str, set[str]]:
 
 
 async def check_as_it_was(client: AsyncClient, account: str) -> None:
-    """Mailboxes, messages and flags of used()."""
+    """Assert that the account has the sample mailboxes, messages and flags."""
     assert await subjects(client, account) == {"INBOX": MAILS, "Kept": KEPT}
     there = [each async for each in client.iter_messages(account)]
     assert sum("$seen" in each.keywords for each in there) == 2

@@ -1,4 +1,4 @@
-"""docs/runbooks/certificates-expired.md: all of them at once, and then the authority too."""
+"""Rehearses docs/runbooks/certificates-expired.md, first with and then without the CA key."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LAST_S = 6.0
 
 
 async def expired(site: Site) -> None:
-    """Every certificate is one that has just ended, on the operator's machine and on all hosts."""
+    """Replace every certificate with an expired one, for the operator and on all hosts."""
     folder = site.desk / "certs"
     for each in authority.inspect(folder):
         role = role_of(each.role)
@@ -28,9 +28,10 @@ async def expired(site: Site) -> None:
     site.hand_out()
 
 
-async def test_by_the_book(site: Site) -> None:
-    """Commands fail, a restarted node stays alone; with new certificates nobody is restarted; with
-    a new authority everybody is, and all mail is there.
+async def test_runbook(site: Site) -> None:
+    """The runbook recovers from expired certificates without losing a message.
+
+    Commands fail at first. New certificates need no restart, whereas a new CA restarts every node.
     """
     cluster = site.cluster
     async with cluster.client(deadline_s=30) as client:
@@ -42,7 +43,7 @@ async def test_by_the_book(site: Site) -> None:
     await site.mailraft("check", "health", expect=3)
     async for step in site.rehearsal().run("certificates-expired"):
         if step.command.startswith("until") and pids:
-            assert pids == [cluster.pid_of(node) for node in cluster.nodes], "none was restarted"
+            assert pids == [cluster.pid_of(node) for node in cluster.nodes], "no node may restart"
             pids = []
             async with site.client() as client:
                 await check(client, kept)

@@ -1,4 +1,4 @@
-"""docs/runbooks/cluster-from-backup.md: three nodes are gone, five get everything."""
+"""Rehearses docs/runbooks/cluster-from-backup.md by restoring three lost nodes into five."""
 
 from __future__ import annotations
 
@@ -20,10 +20,8 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(600)]
 ACCOUNTS = ("alice", "bob", "carol", "dave")
 
 
-async def test_by_the_book(tmp_path: Path) -> None:
-    """Mail arrives all the time, in the old cluster and in the new one while it is filled. Only
-    what was not archived yet is lost. The settings of the cluster come along.
-    """
+async def test_runbook(tmp_path: Path) -> None:
+    """A restore under load loses only unarchived messages and carries over the cluster settings."""
     store = tmp_path / "store"
     async with LocalCluster(tmp_path / "old", LocalOptions(nodes=3, shards=2)) as old:
         await old.wait_ready()
@@ -39,7 +37,7 @@ async def test_by_the_book(tmp_path: Path) -> None:
                 await until_archived(store, now_ms())
                 await before.more(20)
                 old.kill_all_nodes()
-                await asyncio.sleep(1)  # answers that came before are noted now
+                await asyncio.sleep(1)  # The senders record the responses in flight.
         finally:
             stream.kill()
     shutil.rmtree(tmp_path / "old")

@@ -1,4 +1,4 @@
-"""docs/runbooks/corrupt-node.md: a bit flips in a table of a node that runs."""
+"""Rehearses docs/runbooks/corrupt-node.md with a bit flip in an SST file of a running node."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ VICTIM, MESSAGES = 3, 300
 
 @pytest.fixture
 async def small_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    """Three nodes that write their tables out early."""
+    """Yield the rehearsal environment for three nodes with small memtables."""
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.Child", SmallMemoryChild)
     async with site_of(tmp_path, LocalOptions(nodes=3, shards=2)) as made:
         yield made
 
 
-async def test_by_the_book(small_memory: Site) -> None:
-    """Found, fetched again, and nothing but what was delivered is ever served."""
+async def test_runbook(small_memory: Site) -> None:
+    """The corruption is detected and repaired from the peers, and corrupt data is never served."""
     cluster = small_memory.cluster
     watched, mail = Watched(cluster, VICTIM), Mail(cluster, VICTIM)
     async with cluster.client() as client:
         for account in ACCOUNTS:
             await client.create_account(account)
         await mail.deliver(client, MESSAGES)
-        await watched.stop()  # what it has is in tables then
+        await watched.stop()  # A clean shutdown flushes the data to SST files.
         cluster.start(VICTIM)
         await cluster.wait_ready()
         flip(await watched.settled("db/*.sst"))
         log = watched.log_position()
-        # Nobody has met the damage yet, so there may be no alarm.
+        # The corrupt block has not been read yet, so there may be no alarm.
         loose = {"mailraft alarm list": None}
         async with watched.supervised(), mail.going_on():
             async for _ in small_memory.rehearsal().run("corrupt-node", expect=loose):

@@ -1,4 +1,4 @@
-"""docs/runbooks/disk-full.md: mail has filled all disks."""
+"""Rehearses docs/runbooks/disk-full.md after deliveries have filled all disks."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from tests.system.runbooks.conftest import Site
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 
-__all__ = ["small"]  # the fixture
+__all__ = ["small"]  # This re-exports the fixture.
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 
 
-async def test_by_the_book(small: LocalCluster, tmp_path: Path) -> None:
-    """With room again all is taken again, and nothing was lost."""
+async def test_runbook(small: LocalCluster, tmp_path: Path) -> None:
+    """Deliveries resume after space is freed, and no message is lost."""
     site = Site(small, tmp_path)
     names = {
         f"/var/lib/mailraft/node-{node}": str(child_of(small, node).disk) for node in small.nodes

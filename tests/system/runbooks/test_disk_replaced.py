@@ -1,4 +1,4 @@
-"""docs/runbooks/disk-replaced.md: a node starts on an empty disk while mail goes on."""
+"""Rehearses docs/runbooks/disk-replaced.md, in which a node restarts on an empty disk."""
 
 from __future__ import annotations
 
@@ -11,15 +11,16 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 PERF = "mailraft check perf --folder /var/lib/mailraft/node-2"
 
 
-async def test_by_the_book(site: Site) -> None:
-    """The node ends up with everything, and nothing is lost meanwhile."""
+async def test_runbook(site: Site) -> None:
+    """The node recovers all data from its peers, and no message is lost in the meantime."""
     cluster = site.cluster
     async with cluster.client(deadline_s=30) as client:
         kept = await delivered(client)
         cluster.kill(2)
         await site.until_silent(2)
         rehearsal = site.rehearsal()
-        # It is killed already, as a disk that died does; and this disk here may be slow.
+        # The node is already dead, as after a disk failure, and the test machine's disk may be
+        # slow.
         loose = {"mailraft alarm list": 1, "mailraft node list": 0, PERF: None}
         async for step in rehearsal.run("disk-replaced", expect=loose):
             if "start" in step.command:

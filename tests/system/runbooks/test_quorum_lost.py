@@ -1,4 +1,4 @@
-"""docs/runbooks/quorum-lost.md: two of three nodes and their folders are gone."""
+"""Rehearses docs/runbooks/quorum-lost.md after two of three nodes and their data are lost."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ LOST = (2, 3)
 ACCOUNTS = ("alice", "bob", "carol", "dave")
 
 
-async def test_by_the_book(site: Site) -> None:
-    """Mail arrives all the time. The survivor was behind when the others were lost: what it missed
-    comes back from the archive, and only what was not archived yet is lost. The cluster is whole
-    again at the end; the lost nodes are no members, and cannot become any.
+async def test_runbook(site: Site) -> None:
+    """Recovery from a lagging survivor and the archive loses only unarchived messages.
+
+    Deliveries continue throughout. At the end, every shard has three replicas again and the lost
+    nodes are permanently removed.
     """
     cluster = site.cluster
     async with cluster.client(deadline_s=30) as client:
@@ -40,7 +41,7 @@ async def test_by_the_book(site: Site) -> None:
             await arriving.more(100)
             cluster.terminate(1)
             assert await cluster.stopped(1)
-            await arriving.more(100)  # on n2 and n3 alone
+            await arriving.more(100)  # Only n2 and n3 store these messages.
             await until_archived(site.store, now_ms())
             await arriving.more(20)
             for node in LOST:
@@ -49,7 +50,7 @@ async def test_by_the_book(site: Site) -> None:
                 cluster.kill(node)
                 shutil.rmtree(cluster.data_folder(node))
                 cluster.forget(node)
-            await asyncio.sleep(1)  # answers that came before are noted now
+            await asyncio.sleep(1)  # The senders record the responses in flight.
             lost_ms = now_ms()
             cluster.start(1)
             await site.until_lost(1)
@@ -69,14 +70,17 @@ async def test_by_the_book(site: Site) -> None:
     async with cluster.client(deadline_s=30) as client:
         found = await account_for(client, arriving.mails)
     print(f"\n{found}; archived until {lost_ms - archived_ms} ms before the nodes were lost")
-    print("lost, in ms after that:", [each.acked_ms - archived_ms for each in found.lost])
+    print(
+        "lost, in ms after the recovery point:",
+        [each.acked_ms - archived_ms for each in found.lost],
+    )
     assert not found.doubled
     assert not found.altered
     assert all(archived_ms < each.acked_ms <= lost_ms for each in found.lost)
 
 
 async def check_at(site: Site, arriving: Arriving, at_ms: int) -> None:
-    """Into another account comes what was there at a time, of the history that was lost."""
+    """Assert that a point-in-time restore into another account works for the lost history."""
     at, store = when(at_ms), str(site.store)
     await site.mailraft("restore", "account", "bob", "--at", at, "--into", "then", "--store", store)
     async with site.client() as client:
@@ -88,7 +92,7 @@ async def check_at(site: Site, arriving: Arriving, at_ms: int) -> None:
 
 
 async def by_the_book(site: Site, arriving: Arriving) -> None:
-    """Every line of the page, and the last one for every account."""
+    """Run every command of the runbook, and repeat its restore command for each account."""
     async for step in site.rehearsal().run("quorum-lost"):
         if step.typed:
             assert "recovered meta s1 s2" in step.output
@@ -99,8 +103,8 @@ async def by_the_book(site: Site, arriving: Arriving) -> None:
                 print(await site.mailraft("restore", "account", account, *told))
 
 
-async def test_nothing_happens_unless_it_is_typed(site: Site) -> None:
-    """Anything else than what is asked for leaves all as it was; so does a shard with a leader."""
+async def test_recovery_requires_the_exact_confirmation(site: Site) -> None:
+    """Recovery changes nothing if the confirmation is wrong or if every shard has a leader."""
     cluster = site.cluster
     assert "nothing to recover" in await site.mailraft("unsafe", "recover")
     for node in LOST:
@@ -115,10 +119,10 @@ async def test_nothing_happens_unless_it_is_typed(site: Site) -> None:
     assert all(each.configuration_version == 1 for each in (told.meta, *told.shards))
 
 
-async def test_lost_nodes_that_come_back_are_out(site: Site) -> None:
-    """With the very folders that they had, and both at once: they are a majority of what was. None
-    of their replicas leads or votes again; what was taken without them stays, and they are filled
-    anew, as other replicas.
+async def test_returning_lost_nodes_cannot_rejoin_with_old_replicas(site: Site) -> None:
+    """Two lost nodes that return with their old data cannot form their former majority.
+
+    Their old replicas never lead or vote again, and the writes accepted without them are preserved.
     """
     cluster = site.cluster
     async with cluster.client(deadline_s=30) as client:
@@ -136,22 +140,25 @@ async def test_lost_nodes_that_come_back_are_out(site: Site) -> None:
         for _ in range(20):
             await more(client, kept)
             leaders = {each.replica_id for each in (await cluster.hints()).values()}
-            assert not leaders & before, "one of before leads"
+            assert not leaders & before, "an old replica leads"
             await asyncio.sleep(0.1)
         await check(client, kept)
     told = await site.map()
     for shard in (told.meta, *told.shards):
-        assert not {each.replica_id for each in shard.replicas} & before, "one of before is back"
+        assert not {each.replica_id for each in shard.replicas} & before, (
+            "an old replica is back in the map"
+        )
 
 
-async def test_the_best_copy_is_in_a_quarantine(site: Site) -> None:
-    """The node that is left was damaged, and began again empty when the others were lost: all mail
-    is back, and what the node had set aside is deleted only when that is typed.
+async def test_recovery_uses_quarantined_data(site: Site) -> None:
+    """Recovery restores all messages from the quarantined store of the only surviving node.
+
+    The quarantined copy is deleted only after the exact confirmation is typed.
     """
     cluster = site.cluster
     async with cluster.client(deadline_s=30) as client:
         kept = await delivered(client)
-    await site.mailraft("check", "hash")  # every replica has all of it
+    await site.mailraft("check", "hash")  # Every replica now has all messages.
     for node in cluster.nodes:
         cluster.kill(node)
     quarantine.mark(cluster.data_folder(1), "for a test")
