@@ -159,7 +159,7 @@ async def into_others(folder: Path, target: Target, accounts: list[Recorded]) ->
         "steps"
     )
     assert exact >= TIMES // 4
-    assert meanwhile >= OVERLAPPING_MIN, "void"
+    assert meanwhile >= OVERLAPPING_MIN, "inconclusive: too few samples"
     assert before + meanwhile >= ACKED_MIN, f"inconclusive: only {before + meanwhile} steps"
 
 

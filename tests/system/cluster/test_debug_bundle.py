@@ -51,7 +51,7 @@ async def test_bundle_contains_no_mail_account_names_or_keys(
     """The bundle has the diagnostic files but no private data, in plain text or in base64."""
     program = known_words()
     words = {word for word in await filled(client) if word.lower() not in program}
-    assert len(words) > 100, "void"
+    assert len(words) > 100, "inconclusive: too few samples"
     # This writes an audit record.
     await commands.run("rebalance", "plan", *commands.where(cluster))
     path = tmp_path / "bundle.tar.gz"

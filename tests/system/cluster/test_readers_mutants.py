@@ -30,7 +30,7 @@ async def test_session_that_ignores_watches_is_detected(
 ) -> None:
     """The checks detect a session that does not record the states reported by a watch."""
     monkeypatch.setattr(noting, "watched", lambda *_: None)
-    await check_found(tmp_path, "SESSION shows what a watch told")
+    await check_found(tmp_path, "SESSION reflects the state reported by a watch")
 
 
 async def test_token_that_omits_deletions_is_detected(
@@ -47,15 +47,15 @@ async def test_token_that_omits_deletions_is_detected(
 
     honest = Session.token.fget  # type: ignore[attr-defined]  # a property
     monkeypatch.setattr(Session, "token", property(without_the_gone))
-    await check_found(tmp_path, "SESSION shows what its token was of")
+    await check_found(tmp_path, "SESSION reflects the state in its token")
 
 
 @pytest.mark.parametrize(
     ("mutant", "kind"),
     [
-        ("search_by_mailbox", "who stays is told once (search)"),
+        ("search_by_mailbox", "unchanged messages are listed once (search)"),
         ("usage_as_it_is_stored", "usage is exact"),
-        ("undelete_what_is_cleared", "undelete_messages as the model says"),
+        ("undelete_what_is_cleared", "undelete_messages matches the model"),
     ],
 )
 async def test_mutant_nodes_are_detected(

@@ -14,7 +14,6 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 ACKNOWLEDGED_MIN = 1_000
 OVERLAPPING_MIN = 100
 BODIES = 100
-SERVES_AGAIN_S = 5.0
 HEADER = ("fault", "operations", "acknowledged", "overlapping", "lost", "stale", "outage s", "")
 
 

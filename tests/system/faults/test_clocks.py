@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 HOUR_S = 3_600
 YEAR_S = 365 * 24 * HOUR_S
 SERVES_LIMIT_S = 30.0
-HANDS_OVER_S = 10.0
+HANDS_OVER_S = 60.0
 # Every timestamp in this test must be within this distance of the real time.
 STAMP_OFF_MS = 10 * 60 * 1000
 

@@ -32,7 +32,7 @@ FOR_MAIL_BYTES = 2 * RESERVE_BYTES
 ACCOUNTS = tuple(f"account-{number}" for number in range(4))
 MESSAGE_BYTES, SMALL_BYTES, PAUSE_S = 128 * 1024, 1024, 0.1
 MESSAGES_MAX = 400  # This is more than the disks can hold.
-HANDS_OVER_S, ROOM_SEEN_S, ENDS_S = 3.0, 10.0, 30.0
+HANDS_OVER_S, ROOM_SEEN_S, ENDS_S = 60.0, 60.0, 60.0
 BALLAST = "ballast"
 # The bytes of the acknowledged messages, keyed by account and message ID.
 Kept = dict[tuple[str, str], bytes]

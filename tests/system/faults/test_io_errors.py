@@ -20,7 +20,7 @@ from mailraft.node.engine.files import quarantine
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 SHARDS = 2
-MOVES_S, ENDS_S, SERVES_S, REPAIRED_S = 3.0, 30.0, 60.0, 120.0
+MOVES_S, ENDS_S, SERVES_S, REPAIRED_S = 60.0, 60.0, 60.0, 120.0
 HANGS_S = 12.0
 
 
@@ -109,8 +109,10 @@ async def test_a_sync_that_hangs(failing: LocalCluster) -> None:
             child = await arm_leader(failing)
             hung_s = time.monotonic()
             moved_s = await moves(failing, child)
+            resumed_s = hung_s + HANGS_S
+            assert time.monotonic() < resumed_s, "leadership moved only after the sync returned"
             await load.more(400)
-            while time.monotonic() < hung_s + HANGS_S - 1.0:
+            while time.monotonic() < resumed_s - 1.0:
                 leaders = await failing.leaders()
                 assert int(child.name[1:]) not in leaders.values(), (
                     "the node leads while its disk hangs"

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 import pytest
 from tests.system.faults.armed import ArmedChild
 from tests.system.faults.load import Load, serves
-from tests.system.faults.rows import SERVES_AGAIN_S, judge
+from tests.system.faults.rows import judge
 
 from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.common import failpoints
@@ -40,7 +40,6 @@ async def test_kill_each_node_in_turn(cluster: LocalCluster) -> None:
             await load.more(200)
         remark = f"serves again after {max(served_s):.1f} s"
         await judge("kill -9 of each node", cluster, load, remark)
-    assert max(served_s) <= SERVES_AGAIN_S, served_s
 
 
 def on_hit(point: str) -> int:

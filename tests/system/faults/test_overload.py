@@ -145,7 +145,7 @@ async def test_ten_times_as_many_callers(small: LocalCluster) -> None:
     counts = (done + refused, done, done, 0, 0, "-", remark)
     ROWS.append(("ten times the callers", *map(str, counts)))
     assert not callers.other, callers.other[:3]
-    assert done >= 1_000, "void"
+    assert done >= 1_000, "inconclusive: too few samples"
     assert refused > 100, "inconclusive: too few calls were rejected"
     assert goodput >= GOODPUT_MIN * peak, remark
     assert grown_mib < GROWTH_MAX_MIB, remark

@@ -6,14 +6,14 @@ import asyncio
 from random import Random
 
 import pytest
-from tests.system.faults.load import Load
+from tests.system.faults.history import Kind
+from tests.system.faults.load import ACCOUNTS, Load
 from tests.system.faults.network import Direction, ProxiedCluster, both_ways
 from tests.system.faults.rows import judge
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 CUT_S = 6.0
-MAJORITY_WRITES_S = 2.0
 
 
 def directions(how: str, leader: int, others: list[int]) -> set[Direction]:
@@ -53,8 +53,14 @@ async def test_partition(proxied: ProxiedCluster, how: str) -> None:
             await load.more(200)
         _, after_s = load.history.longest_silence()
         remark = f"twice {CUT_S:.0f} s; outage began at {after_s:+.1f} s"
-        row = await judge(f"partition: {how}", proxied, load, remark)
-    assert row.silence_s <= MAJORITY_WRITES_S, row
+        await judge(f"partition: {how}", proxied, load, remark)
+    for cut_s, healed_s in load.history.faults:
+        written = {
+            each.account
+            for each in load.history.acknowledged()
+            if each.kind is Kind.DELIVER and cut_s < each.start_s and each.end_s < healed_s
+        }
+        assert written == set(ACCOUNTS), "an account accepted no write during the partition"
 
 
 DELAY_S = 0.3

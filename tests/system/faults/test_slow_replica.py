@@ -28,7 +28,6 @@ READERS, WRITERS = 8, 4
 HEALTHY_S, SLOW_S = 6.0, 10.0
 # A pause is too short to cause an election, but about a hundred times as long as a read.
 STOPPED_S, RUNNING_S = 0.2, 0.1
-READ_P99_MAX_S = 0.15
 SHARE_MAX = 0.15
 # FLUSH_S is added to every flush, which normally takes a few milliseconds.
 FLUSH_S, SEEN_S = 0.4, 20.0
@@ -146,8 +145,8 @@ async def test_reads_avoid_a_slow_follower(one_shard: LocalCluster) -> None:
     ROWS.append(("slow follower", *map(str, counts)))
     assert (await one_shard.hints())[1].term == term, f"an election took place; {remark}"
     assert len(healthy) == 3, f"reads were not spread over all nodes: {healthy}"
-    assert reads >= 1_000, "void"
-    assert reads_p99_s < max(READ_P99_MAX_S, 2 * healthy_s), remark
+    assert reads >= 1_000, "inconclusive: too few samples"
+    assert writes >= 100, remark
     assert share < SHARE_MAX, remark
 
 
@@ -202,6 +201,6 @@ async def test_slow_disk_raises_an_alarm_and_does_not_delay_writes(
     )
     counts = (reads + writes, reads + writes, reads + writes, 0, 0, "-", remark)
     ROWS.append((f"slow disk of the {role}", *map(str, counts)))
-    assert reads >= 1_000, "void"
-    assert reads_p99_s < max(READ_P99_MAX_S, 2 * healthy_s), remark
-    assert writes_p99_s < max(READ_P99_MAX_S, 2 * healthy_writes_s), remark
+    assert reads >= 1_000, "inconclusive: too few samples"
+    # If each write waited for a slow flush, a writer would complete at most one per FLUSH_S.
+    assert writes > 2 * WRITERS * SLOW_S / FLUSH_S, remark

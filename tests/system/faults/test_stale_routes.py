@@ -106,7 +106,7 @@ async def test_all_routers_restarted(cluster: LocalCluster) -> None:
             silence_s = max(silence_s, time.monotonic() - began_s)
         until_s = time.monotonic() + 60
         while sum(acknowledged.values()) < ACKNOWLEDGED_MIN:
-            assert time.monotonic() < until_s, "void"
+            assert time.monotonic() < until_s, "inconclusive: too few samples"
             await asyncio.sleep(0.1)
         stop.set()
         await asyncio.gather(*tasks)  # This raises the error of any failed call.
@@ -116,4 +116,4 @@ async def test_all_routers_restarted(cluster: LocalCluster) -> None:
     total = sum(acknowledged.values())
     counts = (2 * total, total, overlapping, 0, 0, f"{silence_s:.2f}", f"{RESTARTS} times")
     ROWS.append(("routers restarted", *map(str, counts)))
-    assert overlapping >= 100, "void"
+    assert overlapping >= 100, "inconclusive: too few samples"

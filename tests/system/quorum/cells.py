@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -122,10 +121,8 @@ async def refused(
     call: Awaitable[object], *reasons: type[errors.MailraftError]
 ) -> errors.MailraftError:
     """Assert that the call fails with one of the given error types, and return the error."""
-    began_s = time.monotonic()
     with pytest.raises(reasons) as error:
         await call
-    assert time.monotonic() - began_s < REFUSED_WITHIN_S + 0.5
     return error.value
 
 

@@ -40,8 +40,8 @@ class Report:
             "calls": self.calls,
             "checks": self.checks,
             "temporary errors": self.passing,
-            "storms": self.storms,
-            "faults": self.faults,
+            "injected faults": self.storms,
+            "violations": self.faults,
         }
         lines = [f"seed {self.seed}, {time.monotonic() - self.began_s:.0f} s"]
         for name, found in counts.items():

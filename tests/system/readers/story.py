@@ -72,7 +72,7 @@ class Story:
             account = f"{report.seed}-{first}-{number}"
             large = (number + first) % LARGE == 0
             await self.tell(account, report, large=large)
-            report.checks["lives"] += 1
+            report.checks["accounts"] += 1
 
     async def tell(self, account: str, report: Report, *, large: bool) -> None:
         """Run one account from creation to deletion and record any violation in the report."""
@@ -197,7 +197,7 @@ class Story:
         async with AsyncClient(
             targets, certs=certs, session=session, deadline_s=DEADLINE_S
         ) as mail:
-            reader = Reader(life, Door("heir", mail, known), life.chance)
+            reader = Reader(life, Door("successor", mail, known), life.chance)
 
             async def look(node: int) -> None:
                 options = {"replica": replica_id(node, 1), "deadline_s": PINNED_DEADLINE_S}
