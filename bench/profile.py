@@ -30,7 +30,7 @@ from bench.compare.rows import ROWS
 from bench.harness import Work, cpu_s, run, run_units
 
 # Of each work, the first row that has an aim.
-TITLES: Final = {row.work: row.title for row in reversed(ROWS) if row.work and row.aims}
+TITLES: Final = {row.work: row.title for row in reversed(ROWS) if row.work and row.baseline}
 # By a part of the name of a file of code. The first that fits counts.
 LIBRARIES: Final = {
     "kernel": "kernel",

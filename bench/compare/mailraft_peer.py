@@ -13,13 +13,20 @@ from __future__ import annotations
 import random
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from bench.compare import mails
 from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address
 from bench.harness import Work, run_units
 from mailraft.client import AsyncClient, Consistency, MailraftError, MessageView
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process.log_level import LogLevel
+
+if TYPE_CHECKING:
+    from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+else:
+    # This module also runs under older releases, which have only this import name.
+    from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+
 
 SHARDS = 3
 DEADLINE_S = 30.0

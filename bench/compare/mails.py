@@ -2,21 +2,35 @@
 
 from __future__ import annotations
 
+import json
+import os
+from pathlib import Path
 from statistics import mean
 
 from bench.figures import ROOT
-from mailraft.cluster.migrate import corpus
 
-PLACES = (ROOT.parent / "shared" / "corpus", corpus.default_path())
+# This environment variable names the file in which a worker receives the messages. A worker may
+# run under another release of mailraft, whose corpus reader has a different interface.
+FILE_VARIABLE = "BENCH_MESSAGES_FILE"
 _FIRST_LINE = b"Received: by compare with number %d\r\n"
 LEAST_BYTES, MOST_BYTES = 1024, 16 * 1024
 
 
 def load() -> list[bytes]:
     """Return the corpus messages of 1 to 16 KiB, with CRLF line endings, in a fixed order."""
-    place = next(each for each in PLACES if each.exists())
-    whole = (_crlf(message.raw) for message in corpus.Corpus(place))
-    return [raw for raw in whole if LEAST_BYTES <= len(raw) <= MOST_BYTES]
+    if path := os.environ.get(FILE_VARIABLE):
+        return [text.encode("latin-1") for text in json.loads(Path(path).read_bytes())]
+    from mailraft.cluster.migrate import corpus
+
+    candidates = (ROOT.parent / "shared" / "corpus", corpus.default_path())
+    directory = next(each for each in candidates if each.exists())
+    messages = (_crlf(message.raw) for message in corpus.Corpus(directory))
+    return [raw for raw in messages if LEAST_BYTES <= len(raw) <= MOST_BYTES]
+
+
+def dump(path: Path) -> None:
+    """Write the benchmark messages to a file that a worker process can load."""
+    path.write_text(json.dumps([raw.decode("latin-1") for raw in load()]), "ascii")
 
 
 def mean_bytes() -> float:

@@ -7,7 +7,7 @@ from statistics import median
 
 from bench import figures
 from bench.compare.results import Results, Scale, Slice
-from bench.compare.rows import OURS, PEERS, Row, Samples, Verdict, verdicts
+from bench.compare.rows import OURS, PEERS, Row, Samples
 
 NAMES = {
     "mailraft": "mailraft",
@@ -41,25 +41,20 @@ def section(rows: Sequence[Row], results: Results) -> Iterator[str]:
     yield from _head(results)
     yield figures_table(rows, results.samples, (OURS, *PEERS))
     yield from (f"Not measured: {name}: {why}\n" for name, why in results.failed.items())
-    yield "A ratio is mailraft's figure divided by the other's, round by round:\n"
-    lines = (
-        (each.row.title, _beside(each.aim.peer), _reached(each), _limit(each), _met(each))
-        for each in verdicts(rows, results.samples)
-    )
-    yield from figures.table(("", "beside", "reached", "aim", "met"), lines)
+    yield "Each ratio is mailraft's figure divided by the baseline's, paired by round:\n"
+    yield from ratios_table(rows, results.samples)
 
 
-def _beside(peer: str) -> str:
-    return NAMES.get(peer, NOTHING) + (" (opaque bytes)" if peer in OPAQUE else "")
-
-
-def _reached(verdict: Verdict) -> str:
-    return NOTHING if verdict.value is None else f"{verdict.value:.2f}"
-
-
-def _limit(verdict: Verdict) -> str:
-    aim = verdict.aim
-    return f"{'≥' if aim.at_least else '≤'} {aim.limit:g} {'×' if aim.peer else verdict.row.unit}"
+def ratios_table(rows: Sequence[Row], samples: Samples) -> list[str]:
+    """Return a table of the ratio of mailraft to each row's baseline, if both were measured."""
+    lines = []
+    for row in rows:
+        by_peer = samples.get(row.name, {})
+        if by_peer.get(OURS) and by_peer.get(row.baseline):
+            baseline = NAMES[row.baseline] + (" (opaque bytes)" if row.baseline in OPAQUE else "")
+            ratio = row.ratio(by_peer[OURS], by_peer[row.baseline])
+            lines.append((row.title, baseline, f"{ratio:.2f}"))
+    return figures.table(("", "baseline", "ratio"), lines)
 
 
 def _head(results: Results) -> Iterator[str]:
@@ -76,28 +71,14 @@ def markdown(rows: Sequence[Row], results: Results) -> str:
             if results.scale == Scale()
             else ["**This was a quick run, which is too short to be reliable.**\n"]
         ),
-        "Aims; *reached* is the ratio to the peer, or our own figure where none is named:\n",
-        aims_table(rows, results.samples),
+        *ratios_table(rows, results.samples),
+        "",
         *(f"Not measured: {name}: {why}\n" for name, why in results.failed.items()),
         figures_table(rows, results.samples, NAMES),
         "CPU time covers all processes of a system. Disk bytes are measured at the device:\n",
         costs_table(results.slices),
     )
     return "\n".join(parts)
-
-
-def aims_table(rows: Sequence[Row], samples: Samples) -> str:
-    """One line an aim."""
-    lines = ["| work | mailraft | peer | aim | reached | met |", "|---|--:|--:|--:|--:|---|"]
-    for verdict in verdicts(rows, samples):
-        row, aim = verdict.row, verdict.aim
-        found = samples[row.name]
-        theirs = found.get(aim.peer)
-        peer = f"{_shown(row, theirs)} ({NAMES[aim.peer]})" if theirs else NOTHING
-        ours = f"{_shown(row, found[OURS])} {row.unit}"
-        value, limit = _reached(verdict), _limit(verdict)
-        lines.append(f"| {row.title} | {ours} | {peer} | {limit} | {value} | {_met(verdict)} |")
-    return "\n".join(lines) + "\n"
 
 
 def ratios(rows: Sequence[Row], samples: Samples) -> Iterator[str]:
@@ -109,10 +90,6 @@ def ratios(rows: Sequence[Row], samples: Samples) -> Iterator[str]:
             rounds = [mine / other for mine, other in zip(ours, theirs, strict=False)]
             told = f"{row.ratio(ours, theirs):.2f} ({min(rounds):.2f} to {max(rounds):.2f})"
             yield f"{row.title}, {row.unit}: {told} times the other tree's"
-
-
-def _met(verdict: Verdict) -> str:
-    return {True: "yes", False: "**no**", None: "not measured"}[verdict.met]
 
 
 def figures_table(rows: Sequence[Row], samples: Samples, peers: Iterable[str]) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 from typing import Final
@@ -18,18 +18,6 @@ Samples = Mapping[str, Mapping[str, Sequence[float]]]
 
 
 @dataclass(frozen=True, slots=True)
-class Aim:
-    """peer: ours divided by the peer's is to be at least (or at most) this; empty: ours itself."""
-
-    limit: float
-    peer: str = ""
-    at_least: bool = True
-
-    def met(self, value: float) -> bool:
-        return value >= self.limit if self.at_least else value <= self.limit
-
-
-@dataclass(frozen=True, slots=True)
 class Row:
     """One row of the comparison table.
 
@@ -41,7 +29,7 @@ class Row:
     name: str
     title: str
     unit: str
-    aims: tuple[Aim, ...] = ()
+    baseline: str = ""
     work: str = ""
     figure: Callable[[Slice], float] | None = None
     digits: int = 0
@@ -63,36 +51,6 @@ class Row:
         return self.told(ours) / self.told(theirs)
 
 
-@dataclass(frozen=True, slots=True)
-class Verdict:
-    """value: the ratio, or ours where no peer is named; None: the peer did not run."""
-
-    row: Row
-    aim: Aim
-    value: float | None
-
-    @property
-    def met(self) -> bool | None:
-        return None if self.value is None else self.aim.met(self.value)
-
-
-def verdicts(rows: Sequence[Row], samples: Samples) -> Iterator[Verdict]:
-    """Of every aim of the rows that were measured."""
-    for row in rows:
-        found = samples.get(row.name, {})
-        ours = found.get(OURS)
-        if not ours:
-            continue
-        for aim in row.aims:
-            theirs = found.get(aim.peer)
-            value = None
-            if not aim.peer:
-                value = row.told(ours)
-            elif theirs:
-                value = row.ratio(ours, theirs)
-            yield Verdict(row, aim, value)
-
-
 def per_s(found: Slice) -> float:
     return found.done.per_s
 
@@ -110,7 +68,7 @@ ROWS: Final = (
         "deliver128",
         "deliver, 128 tasks",
         "mails/s",
-        (Aim(1.2, "etcd"),),
+        "etcd",
         "deliver128",
         per_s,
     ),
@@ -118,7 +76,7 @@ ROWS: Final = (
         "deliver128c",
         "the same, the peers' calls batched as ours are",
         "mails/s",
-        (),
+        "",
         "deliver128c",
         per_s,
     ),
@@ -126,7 +84,7 @@ ROWS: Final = (
         "bulk",
         "deliver, 1,024 in flight",
         "mails/s",
-        (Aim(0.6, "etcd"),),
+        "etcd",
         "bulk",
         per_s,
     ),
@@ -134,7 +92,7 @@ ROWS: Final = (
         "single",
         "deliver, one in flight, p50",
         "ms",
-        (Aim(2.0, "etcd", at_least=False),),
+        "etcd",
         "single",
         p50_ms,
         digits=2,
@@ -143,16 +101,16 @@ ROWS: Final = (
         "deliver64",
         "deliver to one recipient, 64 in flight",
         "mails/s",
-        (Aim(4.0, "dovecot"),),
+        "dovecot",
         "deliver64",
         per_s,
     ),
-    Row("fanout", "one mail to 20", "deliveries/s", (Aim(8.0, "dovecot"),), "fanout", per_s),
+    Row("fanout", "one mail to 20", "deliveries/s", "dovecot", "fanout", per_s),
     Row(
         "fetch",
         "get with body, default level, 32 tasks",
         "mails/s",
-        (Aim(0.8, "dovecot"),),
+        "dovecot",
         "fetch",
         per_s,
     ),
@@ -160,7 +118,7 @@ ROWS: Final = (
         "get",
         "get, linearizable, 32 tasks",
         "mails/s",
-        (Aim(1.5, "etcd"),),
+        "etcd",
         "get",
         per_s,
     ),
@@ -168,7 +126,7 @@ ROWS: Final = (
         "page",
         "page of 50 of a large mailbox, 8 tasks",
         "pages/s",
-        (Aim(1.2, "dovecot"),),
+        "dovecot",
         "page",
         per_s,
     ),
@@ -176,7 +134,7 @@ ROWS: Final = (
         "keywords",
         "keyword change, 32 tasks",
         "changes/s",
-        (Aim(0.6, "postgres"),),
+        "postgres",
         "keywords",
         per_s,
     ),
@@ -184,7 +142,7 @@ ROWS: Final = (
         "cpu",
         "server CPU of 1,000 deliveries, bulk",
         "s",
-        (Aim(2.0, "etcd", at_least=False),),
+        "etcd",
         "bulk",
         cpu_s_per_1000,
         digits=3,
@@ -193,28 +151,28 @@ ROWS: Final = (
         "device",
         "written to disk a byte of mail, compaction done",
         "bytes",
-        (Aim(0.5, "etcd", at_least=False),),
+        "etcd",
         digits=2,
     ),
     Row(
         "size",
         "stored a byte of mail, one replica",
         "bytes",
-        (Aim(0.5, at_least=False),),
+        "",
         digits=3,
     ),
     Row(
         "restart",
         "restart of a full node until it serves",
         "s",
-        (Aim(5.0, at_least=False),),
+        "",
         digits=2,
     ),
     Row(
         "router",
         "delivery: added by a router, p50",
         "ms",
-        (Aim(0.5, "direct", at_least=False),),
+        "direct",
         digits=2,
         others=("direct",),
     ),
@@ -222,7 +180,7 @@ ROWS: Final = (
         "failover",
         "leader killed until the next write, p95",
         "s",
-        (Aim(1.0, at_least=False), Aim(1.0, "etcd", at_least=False)),
+        "etcd",
         digits=2,
         share=0.95,
     ),

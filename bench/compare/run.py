@@ -85,7 +85,7 @@ class Run:
             if time.monotonic() > self._began_s + START_BEFORE_S:
                 raise TimeoutError("the time limit of the run was reached")
             self.results.samples.update(await measure())
-        except Exception as error:  # noqa: BLE001  # half an hour of other rows is worth having
+        except Exception as error:  # noqa: BLE001  # The other rows are still useful.
             traceback.print_exc()
             self.results.failed[name] = f"{type(error).__name__}: {error}"
         self._tell(self.results)
@@ -211,9 +211,7 @@ def main(arguments: Sequence[str]) -> int:
         data, scale = make_folder(Path(folder) / "data"), QUICK if asked.quick else Scale()
         run = Run(data, peers, rows, scale, lambda found: report.keep(rows, found))
         results = asyncio.run(run.everything())
-    print(
-        "\n".join(report.ratios(rows, results.samples)) or report.aims_table(rows, results.samples)
-    )
+    print("\n".join(report.ratios(rows, results.samples)) or report.markdown(rows, results))
     if not (asked.quick or chosen or only or asked.against):
         report.publish(rows, results)
     return 1 if results.failed else 0

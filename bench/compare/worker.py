@@ -13,13 +13,16 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 import traceback
 from dataclasses import asdict
 from importlib import import_module
+from pathlib import Path
 from typing import Any, Self
 
 import uvloop
 
+from bench.compare import mails
 from bench.compare.interface import Address, Client
 from bench.harness import Done, run, run_units
 
@@ -49,14 +52,19 @@ class Worker:
         """Start the worker, and wait until its client has stored the data for the read
         workloads.
         """
-        self._process = await asyncio.create_subprocess_exec(
-            # The client of another checkout runs under that checkout's interpreter.
-            *(address.get("python", sys.executable), "-m", "bench.compare.worker", self._peer),
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            limit=LINE_BYTES_MAX,
-        )
-        self.works = (await self._ask({"open": address, "large_mailbox": large_mailbox}))["works"]
+        with tempfile.NamedTemporaryFile(prefix="mailraft-messages-") as file:
+            await asyncio.to_thread(mails.dump, Path(file.name))
+            self._process = await asyncio.create_subprocess_exec(
+                # The client of another checkout runs under that checkout's interpreter.
+                *(address.get("python", sys.executable), "-m", "bench.compare.worker", self._peer),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                env={**os.environ, mails.FILE_VARIABLE: file.name},
+                limit=LINE_BYTES_MAX,
+            )
+            self.works = (await self._ask({"open": address, "large_mailbox": large_mailbox}))[
+                "works"
+            ]
         return self
 
     async def run(self, name: str, seconds: float) -> Done:
@@ -99,7 +107,7 @@ async def serve(client: Client) -> None:
     while line := await asyncio.to_thread(sys.stdin.readline):
         try:
             answer = await _answer(client, json.loads(line))
-        except Exception as error:  # noqa: BLE001  # told to the other process, which goes on
+        except Exception as error:  # noqa: BLE001  # It is reported to the parent.
             traceback.print_exc()
             answer = {"error": f"{type(error).__name__}: {error}"}
         print(json.dumps(answer), file=answers, flush=True)

@@ -1,15 +1,14 @@
 from __future__ import annotations
 
-import pytest
 from bench.compare import mails, report
 from bench.compare.results import Results, Scale, Slice
-from bench.compare.rows import OURS, PEERS, ROWS, Aim, Row, cpu_s_per_1000, verdicts
+from bench.compare.rows import OURS, PEERS, ROWS, Row, cpu_s_per_1000
 from bench.harness import Done
 
-RATE = Row("rate", "some work", "mails/s", (Aim(2.0, "etcd"), Aim(1.5, "postgres")))
-LATENCY = Row("wait", "some wait", "ms", (Aim(1.0, "etcd", at_least=False),), digits=2)
-ABSOLUTE = Row("restart", "a restart", "s", (Aim(5.0, at_least=False),), digits=1)
-TAIL = Row("tail", "a kill", "s", (Aim(1.0, "etcd", at_least=False),), share=0.95, digits=2)
+RATE = Row("rate", "some work", "mails/s", "etcd")
+LATENCY = Row("wait", "some wait", "ms", "etcd", digits=2)
+ABSOLUTE = Row("restart", "a restart", "s", digits=1)
+TAIL = Row("tail", "a kill", "s", "etcd", share=0.95, digits=2)
 
 
 def a_slice(units: int = 1_000, took_s: float = 2.0, cpu_s: float = 0.5) -> Slice:
@@ -34,48 +33,25 @@ def test_a_tail_is_compared_by_its_percentile() -> None:
     assert TAIL.ratio([fine] * 20, [1.0] * 18 + [2.0] * 2) == 0.25
 
 
-@pytest.mark.parametrize(
-    ("row", "samples", "met"),
-    [
-        (RATE, {OURS: [200.0], "etcd": [100.0], "postgres": [134.0]}, [True, False]),
-        (RATE, {OURS: [199.0], "etcd": [100.0]}, [False, None]),
-        (LATENCY, {OURS: [1.0], "etcd": [1.0]}, [True]),
-        (LATENCY, {OURS: [1.01], "etcd": [1.0]}, [False]),
-        (ABSOLUTE, {OURS: [4.0, 5.0, 9.0]}, [True]),
-        (ABSOLUTE, {OURS: [4.0, 5.1, 9.0]}, [False]),
-        (RATE, {"etcd": [100.0]}, []),
-    ],
-)
-def test_target_verdicts(row: Row, samples: dict[str, list[float]], met: list[bool | None]) -> None:
-    """A result exactly at the target meets it, and a peer that did not run gives no verdict."""
-    assert [each.met for each in verdicts([row], {row.name: samples})] == met
-
-
-def test_every_target_is_measurable() -> None:
-    """Every target names a peer of its row, and every row with a workload defines its figure."""
+def test_every_row_is_measurable() -> None:
+    """Every baseline is a peer of its row, and every row with a workload defines its figure."""
     assert len({row.name for row in ROWS}) == len(ROWS)
     for row in ROWS:
         assert bool(row.work) == (row.figure is not None), row.name
-        assert all(not aim.peer or aim.peer in row.others for aim in row.aims), row.name
+        assert not row.baseline or row.baseline in row.others, row.name
         assert {OURS, *row.others} <= report.NAMES.keys()
-    assert sum(len(row.aims) for row in ROWS) == 16
 
 
-def test_report_shows_each_target_and_result() -> None:
-    """Each report line has the figure, ratio, target and verdict, or says that it was not
-    measured.
-    """
+def test_report_shows_ratios() -> None:
+    """The report has a ratio for each row whose baseline was measured."""
     samples = {
         "rate": {OURS: [3_000.0], "etcd": [2_000.0]},
         "wait": {OURS: [0.5], "etcd": [1.0]},
         "restart": {OURS: [4.2]},
     }
-    lines = report.aims_table([RATE, LATENCY, ABSOLUTE], samples).splitlines()[2:]
-    assert lines == [
-        "| some work | 3,000 mails/s | 2,000 (etcd) | ≥ 2 × | 1.50 | **no** |",
-        "| some work | 3,000 mails/s | – | ≥ 1.5 × | – | not measured |",
-        "| some wait | 0.50 ms | 1.00 (etcd) | ≤ 1 × | 0.50 | yes |",
-        "| a restart | 4.2 s | – | ≤ 5 s | 4.20 | yes |",
+    assert report.ratios_table([RATE, LATENCY, ABSOLUTE, TAIL], samples)[2:] == [
+        "| some work | etcd (opaque bytes) | 1.50 |",
+        "| some wait | etcd (opaque bytes) | 0.50 |",
     ]
 
 
@@ -112,13 +88,13 @@ def test_the_page_shows_other_systems() -> None:
     assert lines[3].endswith(", ms | 3.00 (direct 6.50) | – |")
 
 
-def test_page_shows_each_target_and_result() -> None:
-    """The page shows each target's result, marks peers that store opaque bytes, and lists
+def test_page_shows_ratios_and_failures() -> None:
+    """The page shows each ratio, marks peers that store opaque bytes, and lists
     failures.
     """
     samples = {"rate": {OURS: [3_000.0], "etcd": [2_000.0]}}
     lines = list(report.section([RATE], Results(Scale(), samples=samples, failed={"tls": "late"})))
-    assert "| some work | etcd (opaque bytes) | 1.50 | ≥ 2 × | **no** |" in lines
+    assert "| some work | etcd (opaque bytes) | 1.50 |" in lines
     assert "Not measured: tls: late\n" in lines
 
 
