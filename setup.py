@@ -1,4 +1,4 @@
-"""Builds the native core where there is a C++17 compiler. All else is in pyproject.toml."""
+"""Builds the native core if a C++17 compiler is available. See also pyproject.toml."""
 
 import runpy
 from pathlib import Path
@@ -6,12 +6,12 @@ from pathlib import Path
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 
-# A plain C library for ctypes, so it needs no headers of Python.
+# The core is a plain C library loaded by ctypes, so it needs no Python headers.
 CORE = Extension(
     "mailraft.node.native.core.libcore",
     sources=["node/native/core/core.cpp"],
     depends=sorted(map(str, Path("node/native/core").rglob("*.h"))),
-    # The last one checks each index into a string or a vector.
+    # _GLIBCXX_ASSERTIONS enables bounds checks on strings and vectors.
     extra_compile_args=["-std=c++17", "-O2", "-g0", "-fvisibility=hidden", "-D_GLIBCXX_ASSERTIONS"],
     optional=True,
 )
@@ -20,7 +20,7 @@ CORE = Extension(
 class BuildCore(build_ext):
     def build_extensions(self) -> None:
         built = Path(self.get_ext_fullpath(CORE.name))
-        built.unlink(missing_ok=True)  # that of another version must never be installed
+        built.unlink(missing_ok=True)  # Never install a library from an earlier build.
         # An installation without a compiler can leave an earlier library in place, so the loader
         # compares this value.
         build_id = runpy.run_path("node/native/build_id.py")["build_id"]
@@ -28,7 +28,7 @@ class BuildCore(build_ext):
         CORE.define_macros = [("MAILRAFT_BUILD_ID", stamp)]
         super().build_extensions()
         if not built.exists():
-            self.extensions = []  # else `pip install -e` fails to link it
+            self.extensions = []  # Otherwise `pip install -e` fails to link the missing library.
 
 
 setup(ext_modules=[CORE], cmdclass={"build_ext": BuildCore})

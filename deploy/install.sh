@@ -1,7 +1,7 @@
 #!/bin/sh
-# Installs what a node, a router and the command line need into a new virtual environment, exactly
-# what requirements.lock says: deploy/install.sh FOLDER [EXTRA...]; extras: node cli by default,
-# "router cli" leaves RocksDB and Raft out.
+# Installs mailraft into a new virtual environment, with the versions in requirements.lock.
+# Usage: deploy/install.sh DIRECTORY [EXTRA...]
+# The default extras are "node cli". "router cli" omits RocksDB and Raft.
 #
 # The units run /opt/mailraft, which an upgrade points to another release. It must therefore be a
 # symbolic link: `ln -sfn` on a directory succeeds and leaves the old release in use.
@@ -38,7 +38,7 @@ pip() { "$folder/bin/python" -m pip --quiet --disable-pip-version-check "$@"; }
 pip install --require-hashes --no-deps --only-binary :all: -r "$work/build.txt"
 # One dependency is source only: it is built with the locked setuptools.
 pip install --require-hashes --no-deps --no-build-isolation -r "$work/runtime.txt"
-rm -rf build/lib* build/bdist.* # what an older build left would get into the wheel
+rm -rf build/lib* build/bdist.* # Stale build output would end up in the wheel.
 pip wheel --no-deps --no-build-isolation --wheel-dir "$work" .
 pip install --no-deps "$work"/mailraft-*.whl
 "$folder/bin/mailraft" version

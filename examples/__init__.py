@@ -1,1 +1,1 @@
-"""Programs that show mailraft at work."""
+"""Example programs that use mailraft."""

@@ -22,7 +22,7 @@ x-process: &process
   security_opt: ["no-new-privileges:true"]
   ulimits:
     nofile: 65536
-  # Nothing is published but the router and the gateway: all meet in a network of their own.
+  # Only the router and the gateway publish ports. All processes share a private network.
   networks: [cluster]
 
 x-environment: &environment
@@ -35,7 +35,7 @@ x-node-environment: &node-environment
   <<: *environment
   MAILRAFT_DATA_DIR: /var/lib/mailraft/data
 
-# Beyond loopback this port asks for a certificate of the cluster: the process' own will do.
+# Off loopback, the metrics port requires a cluster certificate, so the process's own is used.
 x-healthcheck: &healthcheck
   test:
     - CMD

@@ -1,5 +1,5 @@
-# Alert rules for Prometheus. What each means and what to do: docs/observability.md, under its name.
-# Fine to load as they are; `for` assumes a scrape every 5 to 15 seconds.
+# Prometheus alert rules. docs/observability.md explains each alert and its remedy. The `for`
+# durations assume a scrape interval of 5 to 15 seconds.
 groups:
   - name: mailraft
     rules:

@@ -1,4 +1,4 @@
-# promtool test rules: each series makes its alert fire, and no other.
+# Tests for `promtool test rules`. Each series must fire its own alert and no other.
 rule_files:
   - alerts.yml
 

@@ -1,5 +1,5 @@
-# Scrapes a cluster. Targets are the metrics_address of each process (docs/configuration.md); they
-# are on loopback by default, so a Prometheus (or an agent of it) runs on each host.
+# Scrapes the metrics_address of each process (docs/configuration.md). These addresses are on
+# loopback by default, so run Prometheus or its agent on each host.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

@@ -1,1 +1,1 @@
-"""make demo: real mail through a real cluster, a leader killed in the middle."""
+"""The demo (`make demo`), which delivers mail to a local cluster while a leader is killed."""

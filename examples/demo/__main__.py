@@ -1,8 +1,9 @@
-"""make demo: real mail through a real cluster, a leader killed in the middle, everything compared.
+"""Deliver mail to a local cluster, kill a leader midway, and verify every message.
 
-    python -m examples.demo [--corpus PATH] [--seed N] [--dir FOLDER]
+Usage: python -m examples.demo [--corpus PATH] [--seed N] [--dir DIRECTORY]
 
-Exit status 0: nothing was lost, doubled or changed, and the kill landed in the middle.
+The exit status is 0 if no message was lost, duplicated or changed, and the leader was killed while
+deliveries were in progress.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.wire.limits import MESSAGE_MAX_BYTES
 
 NODES, SHARDS, ACCOUNTS = 3, 8, 64
-# The messages that come with the repository are delivered again and again, up to this many.
+# The repository's sample messages are repeated until this many have been delivered.
 DEFAULT_MESSAGES = 2_000
-# Acknowledgements before the kill, as a part of all: else it was not in the middle.
+# The kill must occur between these fractions of all acknowledgements.
 KILL_FROM, KILL_TO = 0.25, 0.75
 SEED_MAX = 2**31
-BLOCK_BYTES = 512  # what st_blocks counts, whatever the file system
+BLOCK_BYTES = 512  # st_blocks uses this unit on every file system.
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +49,7 @@ class Options:
 
 @dataclass(slots=True)
 class Outcome:
-    """What a run found."""
+    """The results of one demo run."""
 
     deliveries: Deliveries
     comparison: Comparison
@@ -56,22 +57,24 @@ class Outcome:
     over_imap: Comparison
 
     def problems(self) -> list[str]:
-        """Why the run failed; none: it passed."""
+        """Return the reasons why the run failed, or an empty list if it passed."""
         ledger, kill = self.deliveries.ledger, self.deliveries.kill
         part = kill.acknowledged / max(self.deliveries.plan.messages, 1)
         found = []
         if not self.comparison.clean:
-            found.append("mail was lost, doubled or changed")
+            found.append("messages were lost, duplicated or changed")
         elif self.comparison.identical != ledger.acknowledged * NODES:
-            found.append(f"not all was read back: {self.comparison.identical} messages")
+            found.append(f"only {self.comparison.identical} messages were read back")
         elif not self.over_imap.clean:
-            found.append(f"IMAP shows other mail than the replicas: {self.over_imap.first_bad}")
+            found.append(
+                f"IMAP returned different messages than the replicas: {self.over_imap.first_bad}"
+            )
         if ledger.unacknowledged:
             sent, why = ledger.unacknowledged[0]
             count = len(ledger.unacknowledged)
             found.append(f"{count} deliveries were not acknowledged, first {sent.name}: {why}")
         if not kill.at_s:
-            found.append("no node was killed: the deliveries were over too soon")
+            found.append("no node was killed because the deliveries finished too early")
         elif not KILL_FROM <= part <= KILL_TO:
             found.append(
                 f"the kill came at {part:.0%}, not between {KILL_FROM:.0%} and {KILL_TO:.0%}"
@@ -79,7 +82,7 @@ class Outcome:
         return found
 
     def rows(self) -> list[tuple[str, str]]:
-        """The table."""
+        """Return the labels and values of the summary table."""
         ledger, kill, compared = self.deliveries.ledger, self.deliveries.kill, self.comparison
         silence_s = ledger.silence_s(kill.shards, kill.at_s) if kill.at_s else None
         ratio = self.disk_bytes / max(ledger.size_bytes, 1)
@@ -97,21 +100,21 @@ class Outcome:
             ("killed at", f"{kill.acknowledged / max(ledger.sent, 1):.0%} of acknowledgements"),
             (
                 "time without writes",
-                "none came back"
+                "writes did not resume"
                 if silence_s is None
                 else f"{silence_s:.2f} s on the {len(kill.shards)} shards that n{kill.node} led",
             ),
             ("messages/s", f"{ledger.per_second:,.0f} (kill and election included)"),
-            ("disk bytes per mail byte", f"{ratio:.2f} ({ratio / NODES:.2f} a replica)"),
+            ("disk bytes per mail byte", f"{ratio:.2f} ({ratio / NODES:.2f} per replica)"),
         ]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the demo; returns its exit status."""
+    """Run the demo and return its exit status."""
     options = _parse(arguments)
     narrator = Narrator()
     for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)  # as Ctrl-C
+        signal.signal(number, signal.default_int_handler)  # Handle the signal like Ctrl-C.
     made = options.folder is None
     folder = options.folder or Path(tempfile.mkdtemp(prefix="mailraft-demo-"))
     status = ExitCode.FAILED
@@ -130,7 +133,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if status == ExitCode.OK:
         _tell_more(narrator)
     elif status != ExitCode.INTERRUPTED:
-        narrator.line(f"seed {options.seed}; logs in {folder / 'logs'}, data beside them")
+        narrator.line(f"seed {options.seed}; logs in {folder / 'logs'}, data in {folder}")
     return status
 
 
@@ -141,10 +144,10 @@ def _parse(arguments: Sequence[str] | None) -> Options:
     parser.add_argument(
         "--corpus",
         type=Path,
-        help="packed corpus folder (.tar.zst), tree of .eml, Maildir or mbox file",
+        help="corpus directory (.tar.zst), tree of .eml files, Maildir or mbox file",
     )
-    parser.add_argument("--seed", type=int, default=None, help="of who gets which message")
-    parser.add_argument("--dir", type=Path, help="empty folder to use, and to leave there")
+    parser.add_argument("--seed", type=int, default=None, help="seed for choosing recipients")
+    parser.add_argument("--dir", type=Path, help="empty directory, kept after the run")
     given = parser.parse_args(arguments)
     if given.dir is not None and given.dir.exists() and any(given.dir.iterdir()):
         parser.error(f"--dir {given.dir} is not empty")
@@ -179,8 +182,8 @@ def _tell_plan(narrator: Narrator, plan: Plan) -> None:
     times = f", each {plan.repeats} times" if plan.repeats > 1 else ""
     narrator.note(f"{plan.messages:,} deliveries, {plan.size_bytes / 1e6:.1f} MB{times}")
     if plan.left_out:
-        limit = f"empty or above {MESSAGE_MAX_BYTES:,} bytes"
-        narrator.note(f"{len(plan.left_out)} left out, {limit}, first {plan.left_out[0]}")
+        limit = f"empty or larger than {MESSAGE_MAX_BYTES:,} bytes"
+        narrator.note(f"{len(plan.left_out)} skipped, {limit}, first {plan.left_out[0]}")
 
 
 async def _through_a_cluster(
@@ -215,7 +218,7 @@ async def _through_a_cluster(
 
 
 def _bytes_on_disk(folder: Path) -> int:
-    """What the files of a folder really take. They may come and go meanwhile."""
+    """Return the disk usage of a directory, ignoring files that are deleted during the scan."""
     total = 0
     for path, _, files in os.walk(folder):
         for file in files:
@@ -229,16 +232,16 @@ def _bytes_on_disk(folder: Path) -> int:
 def _tell_more(narrator: Narrator) -> None:
     command = _shown(Path(sys.executable).parent / "mailraft")
     message = _shown(corpus.default_path() / "plain.eml")
-    narrator.line("next, the same cluster to play with:")
+    narrator.line("to try such a cluster yourself:")
     narrator.line(
-        f"  {command} up                  # until Ctrl-C; the others in a second terminal"
+        f"  {command} up                  # runs until Ctrl-C; use a second terminal for the rest"
     )
     narrator.line(f"  {command} mail deliver {message} --to alice --create")
     narrator.line(f"  {command} mail list alice")
 
 
 def _shown(path: Path) -> str:
-    """Relative to where we are, if it is below."""
+    """Format a path relative to the working directory if it lies below that directory."""
     try:
         return str(path.relative_to(Path.cwd()))
     except ValueError:

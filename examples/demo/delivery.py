@@ -1,4 +1,4 @@
-"""The demo's deliveries: what is sent, what is acknowledged and when, and a kill in the middle."""
+"""Delivers the demo's messages, records the acknowledgements, and kills a leader midway."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.wire.limits import MESSAGE_MAX_BYTES
 
 IN_FLIGHT_MAX = 64
-# A small corpus gets fewer, so that its middle is not over at once.
+# A small corpus uses less concurrency, so that the kill can still occur midway.
 IN_FLIGHT_SHARE = 16
-# Long enough for an election, and for more than one that fails.
+# This is long enough for several failed elections and a successful one.
 DELIVER_DEADLINE_S = 60.0
 
-# Parts of all acknowledgements: the victim is chosen, killed, started again.
+# At these fractions of all acknowledgements a leader is chosen, killed and restarted.
 CHOOSE_AT, KILL_AT, RESTART_AT = 0.3, 0.4, 0.7
-# Acknowledgements that were under way when the leader died may still arrive for so long.
+# Acknowledgements that were in flight when the leader died may arrive this much later.
 STILL_UNDER_WAY_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A corpus, counted: how often it is delivered, and what of it the store cannot take."""
+    """A corpus with its repeat count, its totals, and the messages that must be skipped."""
 
     corpus: Corpus
     repeats: int
@@ -40,7 +40,9 @@ class Plan:
 
     @classmethod
     def of(cls, corpus: Corpus, at_least: int) -> Plan:
-        """Read the corpus once. Raises CorpusError if nothing in it can be delivered."""
+        """Build a plan for at least `at_least` deliveries, or raise CorpusError if there are
+        none.
+        """
         count = size_bytes = 0
         left_out = []
         for message in corpus:
@@ -60,13 +62,13 @@ class Plan:
 
 
 def fits(message: CorpusMessage) -> bool:
-    """True if the store takes a message of this size."""
+    """Return whether a message is non-empty and within the size limit."""
     return 0 < len(message.raw) <= MESSAGE_MAX_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """One delivery: a message of the corpus may be in several."""
+    """One delivery. A corpus message may be delivered several times."""
 
     name: str
     account: str
@@ -76,17 +78,17 @@ class Sent:
 
 @dataclass(slots=True)
 class Ledger:
-    """What was sent and what came of it."""
+    """The record of all deliveries and their outcomes."""
 
     sent: int = 0
     size_bytes: int = 0
     acknowledged: int = 0
-    # Account to message id to what was delivered under it.
+    # The acknowledged deliveries, by account and message ID.
     stored: defaultdict[str, dict[str, Sent]] = field(default_factory=lambda: defaultdict(dict))
     unacknowledged: list[tuple[Sent, str]] = field(default_factory=list)
-    # Two deliveries that were acknowledged with one message id: one of them is lost.
+    # Deliveries that received the message ID of an earlier one, which means that one was lost.
     collided: list[Sent] = field(default_factory=list)
-    # Shard to when it acknowledged, ascending; and the highest log index told.
+    # The acknowledgement times in ascending order and the highest log index, by shard.
     times_s: defaultdict[int, list[float]] = field(default_factory=lambda: defaultdict(list))
     last_index: Counter[int] = field(default_factory=Counter)
     began_s: float = 0.0
@@ -94,7 +96,7 @@ class Ledger:
     _with_crlf: dict[Sent, Sent] = field(default_factory=dict)
 
     def send(self, name: str, account: str, raw: bytes) -> Sent:
-        """Notes a delivery that begins."""
+        """Record the start of a delivery."""
         self.sent += 1
         self.size_bytes += len(raw)
         sent, with_crlf = (
@@ -105,7 +107,7 @@ class Ledger:
         return sent
 
     def with_crlf(self) -> Ledger:
-        """What IMAP has to show: the same mail, each bare LF as CRLF."""
+        """Return a copy in which each bare LF is CRLF, as IMAP must return the messages."""
         stored = self.stored.copy()
         for account, by_id in self.stored.items():
             stored[account] = {each: self._with_crlf[sent] for each, sent in by_id.items()}
@@ -121,13 +123,13 @@ class Ledger:
         return self.acknowledged / max(self.ended_s - self.began_s, 1e-9)
 
     def busiest_shard(self) -> int:
-        """The shard with most acknowledgements so far."""
+        """Return the shard with the most acknowledgements so far."""
         return max(self.times_s, key=lambda shard: (len(self.times_s[shard]), shard))
 
     def silence_s(self, shards: list[int], since_s: float) -> float | None:
-        """The longest time between two acknowledgements of one of these shards around a moment.
+        """Return the longest gap between acknowledgements on any of `shards` around `since_s`.
 
-        None: none of them acknowledged anything afterwards.
+        Return None if none of the shards acknowledged a delivery afterwards.
         """
         gaps = []
         for shard in shards:
@@ -142,18 +144,18 @@ class Ledger:
 
 @dataclass(slots=True)
 class Kill:
-    """The fault: the leader of a busy shard dies, and comes back later."""
+    """The record of the injected fault, in which a shard leader is killed and later restarted."""
 
     node: int = 0
     shard: int = 0
     shards: list[int] = field(default_factory=list)
     at_s: float = 0.0
-    acknowledged: int = 0  # at that moment
+    acknowledged: int = 0  # The number of acknowledgements at the time of the kill.
     restarted: bool = False
 
 
 class Deliveries:
-    """Delivers a plan, with a kill in the middle of it."""
+    """Delivers the messages of a plan and kills a leader midway."""
 
     def __init__(
         self,
@@ -171,7 +173,7 @@ class Deliveries:
         self._choosing: asyncio.Task[None] | None = None
 
     async def run(self, client: AsyncClient) -> None:
-        """Deliver every message once; returns when each was answered and the victim is back."""
+        """Deliver all messages, and return when all have completed and the node is restarted."""
         messages = iter(self.plan)
         workers = max(1, min(IN_FLIGHT_MAX, self.plan.messages // IN_FLIGHT_SHARE))
         self.ledger.began_s = time.monotonic()
@@ -208,7 +210,7 @@ class Deliveries:
         self._take_its_turn(ledger.acknowledged / self.plan.messages)
 
     def _take_its_turn(self, part: float) -> None:
-        """What the fault does at this part of the acknowledgements."""
+        """Choose, kill or restart the leader once the fraction `part` has been acknowledged."""
         if part >= CHOOSE_AT and self._choosing is None:
             self._choosing = asyncio.create_task(self._choose())
         if part >= KILL_AT and self.kill.node and not self.kill.at_s:
@@ -237,7 +239,7 @@ class Deliveries:
     def _bring_back(self) -> None:
         if self.kill.at_s and not self.kill.restarted:
             self.kill.restarted = True
-            self.cluster.kill(self.kill.node)  # it is dead: this takes its exit status
+            self.cluster.kill(self.kill.node)  # The process is already dead, and this reaps it.
             self.cluster.start(self.kill.node)
             part = self.ledger.acknowledged / self.plan.messages
             self._note(f"started n{self.kill.node} again at {part:.0%}")

@@ -1,4 +1,4 @@
-"""The demo's mail as a mail program gets it: over IMAP, with Python's own imaplib."""
+"""Reads the demo's messages over IMAP with imaplib, as a mail client would."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _EMAIL_ID = re.compile(r"EMAILID \((\S+)\)")
 async def read_over_imap(
     cluster: LocalCluster, accounts: Sequence[str], ledger: Ledger
 ) -> Comparison:
-    """Log in to each account, fetch its INBOX, and compare."""
+    """Fetch the INBOX of each account over IMAP, and compare it with the deliveries."""
     password, comparison = secrets.token_urlsafe(), Comparison()
     hashed = passwords.hashed(password)
     async with cluster.client(deadline_s=DEADLINE_S) as client:

@@ -1,6 +1,6 @@
-"""What a command that takes a while tells meanwhile: named steps with their durations, progress.
+"""Prints the steps of a long-running command with their durations and progress.
 
-On a terminal a spinner or a bar shows the step that runs; elsewhere there are only plain lines.
+A terminal shows a spinner or a progress bar. Any other output receives plain lines.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from mailraft.cluster.cli.output import printable
 
-# Without a terminal: a line at each such part of the work.
+# Without a terminal, progress is printed in this many increments.
 PLAIN_PARTS = 5
 
 
 class Narrator:
-    """Tells of one run. Lines are never wrapped, so that they can be copied and searched."""
+    """Prints the progress of one run. Lines are not wrapped, so they can be copied and searched."""
 
     def __init__(self, console: Console | None = None) -> None:
         self.console = console or Console(highlight=False, markup=False, soft_wrap=True)
@@ -28,12 +28,12 @@ class Narrator:
         self.console.print(printable(text, keep="\n"))
 
     def note(self, text: str) -> None:
-        """Something that happens within a step."""
+        """Print an indented remark within the current step."""
         self.console.print(f"         {printable(text)}")
 
     @contextmanager
     def step(self, name: str) -> Iterator[None]:
-        """A step: its name and duration are told when it is done, also when it fails."""
+        """Run a step, and print its name and duration when it completes or fails."""
         began = time.monotonic()
         done = False
         try:
@@ -48,7 +48,7 @@ class Narrator:
 
     @contextmanager
     def counted(self, name: str, total: int) -> Iterator[Callable[[int], None]]:
-        """A step with a count: call what it gives with how much is done."""
+        """Run a step with a progress bar, and yield a function that sets the completed count."""
         began = time.monotonic()
         done = False
         try:

@@ -1,7 +1,7 @@
-"""The demo's proof: everything is read back from every replica, and compared byte by byte.
+"""Reads every message back from every replica and compares it with the delivered bytes.
 
-Each node is asked directly, at LOCAL, for the one replica it holds: nothing is forwarded, and
-nothing of our own client or router stands between.
+Each node is read directly at the LOCAL consistency level, without mailraft's client or router, so
+that no request is forwarded to another replica.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from mailraft.router.core.table import Topology
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import AnyCredentials, open_channel
 
-ACCOUNTS_AT_ONCE = 4  # of one node
+ACCOUNTS_AT_ONCE = 4  # This limit applies per node.
 
 
 @dataclass(slots=True)
 class Comparison:
-    """What all replicas together gave back, against what was sent. Counted by delivery."""
+    """The result of comparing the messages on all replicas with the deliveries."""
 
     read: int = 0
     identical: int = 0
     lost: set[tuple[str, str]] = field(default_factory=set)
     different: set[tuple[str, str]] = field(default_factory=set)
     duplicates: set[tuple[str, str]] = field(default_factory=set)
-    # Deliveries without an acknowledgement may have been stored all the same.
+    # An unacknowledged delivery may still have been stored.
     unacknowledged_stored: set[tuple[str, str]] = field(default_factory=set)
     first_bad: str = ""
 
@@ -52,7 +52,7 @@ async def read_back(
     accounts: Sequence[str],
     ledger: Ledger,
 ) -> Comparison:
-    """Wait until every replica has caught up, then read all of it and compare."""
+    """Wait until every replica has caught up, then read and compare all its messages."""
     topology = Topology(cluster_map)
     by_shard: defaultdict[int, list[str]] = defaultdict(list)
     for account in accounts:
@@ -113,7 +113,7 @@ def compare(
     ledger: Ledger,
     comparison: Comparison,
 ) -> None:
-    """Judge what one replica gave back of one account's INBOX."""
+    """Compare one replica's copy of an INBOX with the deliveries, and update `comparison`."""
     where = f"on {place}, account {account}"
     comparison.read += len(listed)
     for message_id, times in Counter(listed).items():
@@ -131,7 +131,9 @@ def compare(
         elif body == Body(sent.size_bytes, sent.sha256):
             comparison.identical += 1
         else:
-            comparison.bad(comparison.different, key, f"{why}: other bytes, {body.size_bytes}")
+            comparison.bad(
+                comparison.different, key, f"{why}: content differs, {body.size_bytes} bytes"
+            )
     surplus = {each: body for each, body in bodies.items() if each not in stored}
     _compare_surplus(account, where, surplus, ledger, comparison)
 
@@ -143,7 +145,7 @@ def _compare_surplus(
     ledger: Ledger,
     comparison: Comparison,
 ) -> None:
-    """What nobody was told of: a delivery whose answer was lost, else a duplicate."""
+    """Classify each unexpected message as an unacknowledged delivery or as a duplicate."""
     pending = Counter(
         (sent.size_bytes, sent.sha256)
         for sent, _ in ledger.unacknowledged

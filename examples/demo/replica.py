@@ -1,4 +1,4 @@
-"""One replica of one shard, asked at its node and nowhere else: LOCAL, require_replica, checked."""
+"""Reads from one specific replica of a shard, and verifies that this replica responded."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ BATCH_BYTES = 2 * 1024 * 1024
 
 
 class ReadBackError(ClusterError):
-    """A replica does not answer as it must."""
+    """A read was served by the wrong replica or at the wrong consistency level."""
 
     reason = "READ_BACK"
 
 
 @dataclass(frozen=True, slots=True)
 class Body:
-    """What a replica gave back for one message."""
+    """The size and hash of a message body that was read back."""
 
     size_bytes: int
     sha256: bytes
 
 
 class Replica:
-    """Reads all that one replica holds of an account."""
+    """Reads an account's messages from one specific replica."""
 
     def __init__(self, channel: grpc.aio.Channel, place: str, replica_id: int) -> None:
         self.place, self.replica_id = place, replica_id
@@ -61,7 +61,7 @@ class Replica:
         while applied < index:
             try:
                 applied = (await self._page(account, "", 1)).served.index
-            except errors.MailraftError as error:  # it may be starting still
+            except errors.MailraftError as error:  # The node may still be starting.
                 problem = f": {error.message}"
             if time.monotonic() > until_s:
                 raise NotReadyError(
@@ -72,7 +72,7 @@ class Replica:
                 await asyncio.sleep(CATCH_UP_POLL_S)
 
     async def listing(self, account: str) -> list[message_pb2.Message]:
-        """Every message of the account's INBOX."""
+        """Return every message in the account's INBOX."""
         found: list[message_pb2.Message] = []
         token = ""
         while True:
@@ -85,7 +85,7 @@ class Replica:
     async def bodies(
         self, account: str, messages: Sequence[message_pb2.Message]
     ) -> dict[str, Body | str]:
-        """By message id: the body's size and hash, or why it cannot be had."""
+        """Return the size and hash of each message's body, or an error text, by message ID."""
         found: dict[str, Body | str] = {}
         for batch in _batches(messages):
             parts = await self._get(account, [(message.id, 0) for message in batch])
@@ -112,7 +112,7 @@ class Replica:
     async def _get(
         self, account: str, wanted: Sequence[tuple[str, int]]
     ) -> list[blob_pb2.GetBlobResponse | str]:
-        """Pieces of bodies, each from an offset on, or why not."""
+        """Read one chunk for each pair of message ID and offset, or return its error text."""
         requests = [
             blob_pb2.GetBlobRequest(
                 account_id=account,
@@ -144,7 +144,7 @@ class Replica:
     async def _whole(
         self, account: str, message_id: str, piece: blob_pb2.GetBlobResponse | str
     ) -> Body | str:
-        """Read on until the body is whole: a reply holds 1 MiB at most."""
+        """Read and hash the remaining chunks of a body. A response holds at most 1 MiB."""
         digest, size_bytes = hashlib.sha256(), 0
         while isinstance(piece, blob_pb2.GetBlobResponse):
             data = _opened(piece)
@@ -158,10 +158,10 @@ class Replica:
     def _check(self, served: common_pb2.Served) -> None:
         if served.replica_id != self.replica_id:
             raise ReadBackError(
-                f"{self.place}: replica {self.replica_id} was asked, {served.replica_id} answered"
+                f"{self.place}: expected replica {self.replica_id}, got {served.replica_id}"
             )
         if served.consistency_met != common_pb2.CONSISTENCY_LOCAL:
-            raise ReadBackError(f"{self.place} did not answer at LOCAL")
+            raise ReadBackError(f"{self.place} did not serve the read at LOCAL")
 
 
 def _opened(part: blob_pb2.GetBlobResponse) -> bytes:
