@@ -1,1 +1,1 @@
-"""Measurements. `python -m bench` lists them; a whole run writes its section of docs/figures.md."""
+"""Benchmarks. `python -m bench` lists them, and a full run updates docs/figures.md."""

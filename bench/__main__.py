@@ -1,7 +1,7 @@
-"""Run one measurement: python -m bench NAME [options]; `--help` behind a name lists its options.
+"""Run one benchmark: python -m bench NAME [options], or `make bench NAME=...`.
 
-`make bench NAME=...` and `make NAME` do the same. Unless a line says so, a run starts a cluster of
-its own in a temporary folder, and takes some minutes. `--quick` only shows that it works.
+`--help` after a name lists its options. Most benchmarks start their own cluster in a temporary
+directory and take several minutes. `--quick` only checks that the benchmark works.
 """
 
 from __future__ import annotations
@@ -10,25 +10,25 @@ import sys
 from importlib import import_module
 
 BENCHES = {
-    "bulk": ("bulk", "how long others wait beside one caller's bulk work (10 minutes)"),
-    "compare": ("compare.run", "beside etcd, PostgreSQL, NATS and Dovecot (45 minutes)"),
-    "failover": ("failover", "kill a leader 20 times: how long until the next write"),
-    "imap": ("imap.beside_dovecot", "IMAP commands in a mailbox of 10,000, beside Dovecot"),
+    "bulk": ("bulk", "delivery latency during another client's bulk operations (10 minutes)"),
+    "compare": ("compare.run", "compare with etcd, PostgreSQL, NATS and Dovecot (45 minutes)"),
+    "failover": ("failover", "time from killing a leader to the next write, 20 times"),
+    "imap": ("imap.beside_dovecot", "IMAP commands on 10,000 messages, compared with Dovecot"),
     "imap-growth": ("imap.growth", "the cost of every command at one and ten times the size"),
-    "imap-idle": ("imap.idle", "memory and processor time of 5,000 connections in IDLE"),
+    "imap-idle": ("imap.idle", "memory and CPU time of 5,000 connections in IDLE"),
     "imap-large-messages": ("imap.large_messages", "memory for 64 incoming messages of 45 MB"),
     "imap-million": ("imap.million", "opening a mailbox of a million messages over IMAP"),
-    "import": ("importing", "100,000 mails from a Maildir, killed twice, beside another caller"),
-    "large": ("large", "ten uploads of 50 MiB at once: the memory they take"),
-    "load": ("load", "locust users on a cluster, and a count of all mail at the end"),
+    "import": ("importing", "import 100,000 messages from a Maildir, with two interruptions"),
+    "large": ("large", "memory use of ten concurrent uploads of 50 MiB"),
+    "load": ("load", "a Locust load test that verifies the final message count"),
     "mailbox-size": ("mailbox_size", "operations on mailboxes of up to a million messages"),
-    "micro": ("micro.run", "processor time of each layer of a delivery (30 seconds)"),
+    "micro": ("micro.run", "CPU time of each layer of a delivery (30 seconds)"),
     "placement": ("placement", "simulate placement on 1,000 nodes (no cluster)"),
-    "profile": ("profile", "where the time and the bytes of the compared works go (needs perf)"),
-    "rehearse": ("rehearsal.day", "a day of operations under load; 1 if a promise was broken"),
-    "scale": ("scale", "more nodes, shards, bytes and callers"),
-    "written": ("written", "bytes a store writes for each byte of mail (no cluster)"),
-    "tradeoffs": ("tradeoffs", "what each consistency level costs, and what it survives"),
+    "profile": ("profile", "CPU time and disk writes by component (needs perf)"),
+    "rehearse": ("rehearsal.day", "a day of cluster operations under load; fails on any violation"),
+    "scale": ("scale", "vary the node count, shard count, message size and concurrency"),
+    "written": ("written", "write amplification of the storage engine (no cluster)"),
+    "tradeoffs": ("tradeoffs", "cost and availability of each consistency level"),
 }
 
 
@@ -38,7 +38,7 @@ def main() -> int:
         bench, _ = BENCHES[name]
         return int(import_module(f"bench.{bench}").main(options))
     if name not in {"-h", "--help"}:
-        print(f"there is no {name}", file=sys.stderr)
+        print(f"unknown benchmark: {name}", file=sys.stderr)
         return 2
     print(__doc__)
     for each, (_, what) in BENCHES.items():

@@ -1,9 +1,10 @@
-"""How long one caller waits beside the bulk work of another: make bulk.
+"""Measure one client's delivery latency during another client's bulk operations.
 
-One shard. A caller keeps 1,024 deliveries in flight. Then it delivers one mail each 50 ms: alone,
-with 5,000 watches open, and while another process works. That one repeats the dearest search and
-the largest delivery, appends mail in calls of 256, four at a time, flags, lists and moves all of
-it, and deletes its mailbox. First on a quiet machine, then beside a program that keeps a core busy.
+On one shard, a client first keeps 1,024 deliveries in flight. It then delivers one message every 50
+ms: alone, with 5,000 open watches, and while another process runs bulk operations. That process
+repeats the most expensive search and the largest delivery, then appends, flags, lists and moves
+many messages and deletes their mailbox. Everything runs twice, the second time with one core kept
+busy.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ from mailraft.wire import errors, limits
 MAIL: Final = b"From: a@example.org\r\nSubject: one of many\r\n\r\nHello\r\n"
 SHARD: Final = 1
 AT_A_TIME: Final = 4
-APPENDED: Final = 256  # in one call
+APPENDED: Final = 256  # messages per call
 CHANGED: Final = 1_000
 PERIOD_S: Final = 0.05
-REPEAT_S: Final = 10.0  # of work that has no end of its own
+REPEAT_S: Final = 10.0  # The duration of workloads that have no natural end.
 DEADLINE_S: Final = 60.0
-SEARCHED: Final = 3_000  # mails
+SEARCHED: Final = 3_000  # messages
 CONDITIONS: Final = 250
 WATCHES: Final = 5_000
 FLOOD: Final = 1_024
@@ -47,7 +48,7 @@ Part = TypeVar("Part")
 
 
 class Row(NamedTuple):
-    """What the other caller saw beside some work."""
+    """The latencies and failures of single deliveries during one background workload."""
 
     beside: str
     took_s: float
@@ -59,12 +60,12 @@ class Row(NamedTuple):
 
 
 class Flood(NamedTuple):
-    """What came of many deliveries at once."""
+    """The result of keeping many deliveries in flight."""
 
     per_s: float
     p99_ms: float
     failed: int
-    sent: float  # how often each mail was
+    sent: float  # The mean number of attempts per message.
 
 
 @asynccontextmanager
@@ -81,7 +82,7 @@ async def _busy_core(*, wanted: bool) -> AsyncIterator[None]:
 
 
 class _Bulk:
-    """The work of one caller on one account, in a process of its own."""
+    """The bulk operations of one client, which runs in a separate process."""
 
     def __init__(self, mail: AsyncClient, mails: int) -> None:
         self._mail, self._mails = mail, mails
@@ -108,10 +109,10 @@ class _Bulk:
 
     async def delete(self) -> None:
         await self._mail.delete_mailbox("bulk", MailboxRole.ARCHIVE, force=True)
-        await asyncio.sleep(REPEAT_S)  # its messages go afterwards
+        await asyncio.sleep(REPEAT_S)  # The messages are removed in the background.
 
     async def search(self) -> None:
-        """Sorted, so that each page looks at every mail, while its account gets more."""
+        """Repeat a sorted search, which scans every message, on an account that receives mail."""
         words = (
             search_pb2.TextMatch(field=search_pb2.TEXT_FIELD_SUBJECT, value=f"word {number}")
             for number in range(CONDITIONS)
@@ -128,7 +129,7 @@ class _Bulk:
             await self._mail.deliver(MAIL, to=MANY)
 
     async def _parts(self) -> Iterator[common_pb2.UidSet]:
-        """All of the INBOX, in parts that one call may change."""
+        """Split the INBOX into UID ranges that one call may change."""
         inbox = await self._mail.get_mailbox("bulk", "INBOX")
         return (
             common_pb2.UidSet(
@@ -147,7 +148,7 @@ def _for_a_while() -> Iterator[None]:
 
 
 async def _each(parts: Iterator[Part], call: Callable[[Part], Awaitable[object]]) -> None:
-    """So many calls at a time."""
+    """Call `call` for each item, with AT_A_TIME calls in flight."""
 
     async def some() -> None:
         for part in parts:
@@ -168,7 +169,7 @@ WORKS: Final = {
 
 
 def _work(name: str, router: str, certs: Path | None, mails: int) -> None:
-    """In the other process."""
+    """Run the named bulk workload. This is the entry point of the second process."""
 
     async def work() -> None:
         async with AsyncClient(
@@ -184,7 +185,7 @@ class Bench:
         self._cluster, self._mail = cluster, mail
 
     async def beside(self, what: str, work: Awaitable[object]) -> Row:
-        """Deliver one mail after the other until the work is done."""
+        """Deliver a message every PERIOD_S until `work` completes, and return the latencies."""
         took_ms: list[float] = []
         failed = 0
 
@@ -218,7 +219,7 @@ class Bench:
             yield await self.beside(f"{WATCHES:,} watches of its own", asyncio.sleep(REPEAT_S))
         loop, certs = asyncio.get_running_loop(), self._cluster.certs_folder
         with ProcessPoolExecutor(1, get_context("spawn")) as other:
-            await loop.run_in_executor(other, int)  # it has started
+            await loop.run_in_executor(other, int)  # Wait until the process has started.
             for name in WORKS:
                 work = loop.run_in_executor(
                     other, _work, name, self._cluster.router_address, certs, mails
@@ -247,7 +248,7 @@ class Bench:
         return (await self._cluster.hints())[SHARD].term
 
     async def flood(self) -> Flood:
-        """So many deliveries in flight."""
+        """Keep FLOOD deliveries in flight, and return the throughput and latency."""
         before = await self._recipients()
 
         async def one(task: int) -> int:
@@ -257,7 +258,7 @@ class Bench:
         done = await run(Work(FLOOD, one), FLOOD_S, (errors.MailraftError,))
         sent = (await self._recipients() - before) / (done.units + done.failed)
         found = Flood(done.per_s, done.p99_ms, done.failed, sent)
-        print(f"{FLOOD:,} in flight: {found.per_s:,.0f} a second", flush=True)
+        print(f"{FLOOD:,} in flight: {found.per_s:,.0f} per second", flush=True)
         return found
 
     async def _recipients(self) -> float:
@@ -285,7 +286,7 @@ async def _measure(mails: int, *, busy: bool) -> tuple[list[Row], Flood]:
 def main(options: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench bulk", description=__doc__)
     parser.add_argument("--mails", type=int, default=100_000)
-    parser.add_argument("--quick", action="store_true", help="8,000 mails, and write no figures")
+    parser.add_argument("--quick", action="store_true", help="use 8,000 messages; record nothing")
     chosen = parser.parse_args(options)
     mails = min(chosen.mails, 8_000) if chosen.quick else chosen.mails
     lines = [figures.source("make bulk"), ""]

@@ -1,7 +1,7 @@
-"""How long a shard takes no writes after SIGKILL of its leader: make failover.
+"""Measure how long a shard rejects writes after its leader is killed with SIGKILL.
 
-A write is sent the moment the leader is killed, by a client that still believes in it; measured is
-until it is acknowledged. Terms say how many elections it took: 1 or 2 is right, more is a storm.
+A client that still knows the old leader sends a write at the moment of the kill. The increase of
+the term counts the elections; more than two indicate an election storm.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ TERMS_MAX = 2
 
 
 async def account_of(client: AsyncClient) -> str:
-    """A new account in the shard."""
+    """Create an account in the measured shard and return its ID."""
     for number in range(1_000):
         account = f"account-{number}"
         if (await client.locate(account)).shard.id == SHARD:
@@ -34,7 +34,7 @@ async def account_of(client: AsyncClient) -> str:
 
 
 async def one_try(cluster: LocalCluster, client: AsyncClient, account: str) -> tuple[float, int]:
-    """Seconds until the next write is acknowledged, and by how much the term rose."""
+    """Kill the leader, and return the seconds until the next write and the term increase."""
     await client.deliver(b"before", to=[account])
     before = (await cluster.hints())[SHARD]
     began_s = time.monotonic()
@@ -50,7 +50,7 @@ async def one_try(cluster: LocalCluster, client: AsyncClient, account: str) -> t
 
 
 async def measure(tries: int) -> list[tuple[float, int]]:
-    """Each try: seconds, terms."""
+    """Run `tries` failovers, and return the duration and term increase of each."""
     found: list[tuple[float, int]] = []
     async with (
         local_cluster(shards=SHARDS) as cluster,
@@ -60,19 +60,19 @@ async def measure(tries: int) -> list[tuple[float, int]]:
         for number in range(1, tries + 1):
             took_s, terms = await one_try(cluster, client, account)
             found.append((took_s, terms))
-            print(f"try {number:2}: {took_s:.3f} s, term +{terms}", flush=True)
+            print(f"failover {number:2}: {took_s:.3f} s, term +{terms}", flush=True)
     return found
 
 
 def main(arguments: Sequence[str]) -> int:
-    """1 if it takes longer than it may."""
+    """Run the benchmark, and return 1 if failover exceeds its limits."""
     parser = argparse.ArgumentParser(prog="bench failover", description=__doc__)
     parser.add_argument("--tries", type=int, default=20)
     parser.add_argument("--quick", dest="tries", action="store_const", const=2)
     found = asyncio.run(measure(parser.parse_args(arguments).tries))
     times_s, terms = zip(*found, strict=True)
     p50_s, p95_s = percentile(times_s, 0.5), percentile(times_s, 0.95)
-    print(f"{len(found)} tries: p50 {p50_s:.3f} s, p95 {p95_s:.3f} s, max {max(times_s):.3f} s")
+    print(f"{len(found)} failovers: p50 {p50_s:.3f} s, p95 {p95_s:.3f} s, max {max(times_s):.3f} s")
     print(f"terms advanced by {min(terms)} to {max(terms)}")
-    print(f"aims: p95 at most {AIM_P95_S:.1f} s, at most {TERMS_MAX} terms")
+    print(f"limits: p95 at most {AIM_P95_S:.1f} s, at most {TERMS_MAX} terms")
     return 0 if p95_s <= AIM_P95_S and max(terms) <= TERMS_MAX else 1

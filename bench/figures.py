@@ -1,6 +1,6 @@
-"""Writes docs/figures.md: each measurement replaces its own section, and leaves the rest alone.
+"""Updates docs/figures.md, in which each benchmark owns one section.
 
-A section lies between `<!-- NAME -->` and `<!-- end -->`. What explains it stands outside of them.
+A section lies between `<!-- NAME -->` and `<!-- end -->`. Text outside the markers is preserved.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ GIT_DEADLINE_S = 10.0
 
 
 def write(name: str, lines: Iterable[str], page: Path = PAGE) -> None:
-    """Replace the section of that name. Raises ValueError if the page has none."""
+    """Replace the named section of the page, or raise ValueError if it does not exist."""
     before, mark, rest = page.read_text("utf-8").partition(f"<!-- {name} -->\n")
     _, end, after = rest.partition("<!-- end -->\n")
     if not end:
@@ -30,7 +30,7 @@ def write(name: str, lines: Iterable[str], page: Path = PAGE) -> None:
 
 
 def source(command: str) -> str:
-    """What was measured, when and on what: the first line of a section."""
+    """Return a section's provenance line: command, date, version, machine and Python version."""
     return (
         f"`{command}`, {dt.datetime.now(dt.UTC).date()}, mailraft {version('mailraft')} "
         f"({commit()}), {os.cpu_count()} cores ({_processor()}), "
@@ -39,7 +39,7 @@ def source(command: str) -> str:
 
 
 def table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
-    """In Markdown; the first column is text, the others are figures."""
+    """Format a Markdown table with a text column followed by right-aligned columns."""
     return [
         f"| {' | '.join(heads)} |",
         f"|---|{'--:|' * (len(heads) - 1)}",
@@ -48,7 +48,7 @@ def table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
 
 
 def commit() -> str:
-    """What was measured, as git names it."""
+    """Return the abbreviated hash of the current commit, marked if the tree is dirty."""
     said = subprocess.run(
         ["git", "describe", "--always", "--dirty", "--exclude=*"],
         cwd=ROOT,
@@ -61,6 +61,6 @@ def commit() -> str:
 
 
 def _processor() -> str:
-    """As Linux names it."""
+    """Return the CPU model name from /proc/cpuinfo."""
     found = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text("utf-8"))
     return found[1] if found else platform.machine()

@@ -1,4 +1,4 @@
-"""What the measurements share: a cluster, tasks that call for some seconds, and what that took."""
+"""Shared benchmark tools: a local cluster, a load generator and resource measurements."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Errors = tuple[type[Exception], ...]
 async def local_cluster(
     nodes: int = 3, shards: int = 3, *, gateway: bool = False
 ) -> AsyncIterator[LocalCluster]:
-    """Real processes with TLS and fsync, as in production, in a temporary folder; ready."""
+    """Start a cluster with TLS and fsync in a temporary directory, and wait until it is ready."""
     with tempfile.TemporaryDirectory(prefix="mailraft-bench-") as folder:
         options = LocalOptions(nodes, shards, imap_port=0 if gateway else None)
         async with LocalCluster(Path(folder) / "cluster", options) as cluster:
@@ -38,9 +38,9 @@ async def local_cluster(
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What `tasks` tasks do, each one call after the other.
+    """A workload in which each of `tasks` tasks makes one call after another.
 
-    call: given the number of the task; answers how many units it did (mails, mostly).
+    `call` receives the task number and returns the units (usually messages) that it completed.
     """
 
     tasks: int
@@ -49,14 +49,14 @@ class Work:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """What the client saw of some seconds of a work."""
+    """The throughput and latency of a workload, as measured by the client."""
 
     units: int
     took_s: float
-    p50_ms: float  # of a call
+    p50_ms: float  # Latencies are per call.
     p99_ms: float
     client_cpu_s: float
-    failed: int  # calls
+    failed: int  # The number of failed calls.
 
     @property
     def per_s(self) -> float:
@@ -64,7 +64,7 @@ class Done:
 
 
 async def run(work: Work, seconds: float, errors: Errors = ()) -> Done:
-    """Each task calls until the time is over; the last calls are waited for and counted."""
+    """Run a workload for `seconds`. Calls in flight at the end are awaited and counted."""
     took_s: list[float] = []
     units = failed = 0
     began_s, began_cpu_s = time.perf_counter(), _own_cpu_s()
@@ -74,7 +74,7 @@ async def run(work: Work, seconds: float, errors: Errors = ()) -> Done:
         nonlocal units, failed
         while (call_s := time.perf_counter()) < end_s:
             try:
-                done = await work.call(number)  # apart from the sum: others add to it meanwhile
+                done = await work.call(number)  # `units += await ...` would lose updates.
             except errors:
                 failed += 1
                 continue
@@ -91,9 +91,9 @@ async def run(work: Work, seconds: float, errors: Errors = ()) -> Done:
 
 
 async def run_units(work: Work, units: int, errors: Errors = ()) -> int:
-    """The same until at least so many units are done; answers how many.
+    """Run a workload until at least `units` units are complete, and return their number.
 
-    A call that fails is tried again, up to FAILED_MAX of them in all: then its error is raised.
+    Failed calls are retried. After FAILED_MAX failures in total, the error is raised.
     """
     done = failed = 0
 
@@ -117,12 +117,12 @@ async def run_units(work: Work, units: int, errors: Errors = ()) -> int:
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """The smallest value that at least this share of all do not pass; 0 of none."""
+    """Return the nearest-rank quantile `share` of the values, or 0 if there are none."""
     return sorted(values)[max(0, math.ceil(share * len(values)) - 1)] if values else 0.0
 
 
 def cpu_s(pids: Iterable[int]) -> float:
-    """User and system time of these processes and all their descendants, ended ones too."""
+    """Return the CPU seconds of the processes and their descendants, including exited ones."""
     used = 0.0
     for pid in pids:
         try:
@@ -139,7 +139,7 @@ def cpu_s(pids: Iterable[int]) -> float:
 
 
 def memory_mib(pid: int) -> float:
-    """Resident."""
+    """Return the resident memory of a process in MiB."""
     return float(psutil.Process(pid).memory_info().rss / MIB)
 
 

@@ -1,7 +1,7 @@
-"""`mailraft mail import` of a large Maildir, beside another caller of the same shard: make import.
+"""Measure `mailraft mail import` of a large Maildir while another client uses the shard.
 
-First a tenth of it, to compare the memory. The import of all is killed twice and goes on. Then each
-message must be there once, under its UID.
+A tenth of the messages is imported first, to compare memory use. The full import is killed and
+resumed twice. Afterwards each message must exist exactly once, with its original UID.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ HEADS_OF_OTHER = ("other caller: p50, ms", "p99, ms", "failed", "elections")
 
 
 def _write(folder: Path, count: int) -> dict[int, int]:
-    """One folder as Dovecot has it. Returns the sizes by UID."""
+    """Write a Maildir with a Dovecot UID list, and return the message sizes by UID."""
     (folder / "cur").mkdir(parents=True)
     sizes = {}
     with (folder / "dovecot-uidlist").open("w") as uids:
@@ -42,7 +42,10 @@ def _write(folder: Path, count: int) -> dict[int, int]:
 
 
 async def _import(cluster: LocalCluster, mail: AsyncClient, source: Path, kill_at: int) -> int:
-    """Returns its largest memory in KiB. kill_at: so many messages; 0: never."""
+    """Run an import and return its peak RSS in KiB.
+
+    Unless `kill_at` is 0, kill the import once the account has that many messages.
+    """
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", "mailraft.cluster.cli", "mail", "import", "--keep-uids"),
         *("--server", cluster.router_address, "--certs", str(cluster.certs_folder)),
@@ -65,7 +68,7 @@ async def _import(cluster: LocalCluster, mail: AsyncClient, source: Path, kill_a
 
 
 def _peak_kib(pid: int) -> int:
-    with contextlib.suppress(OSError, IndexError):  # it has ended
+    with contextlib.suppress(OSError, IndexError):  # The process may have exited.
         return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0])
     return 0
 
@@ -93,13 +96,13 @@ async def _measure(folder: Path, sizes: dict[int, int]) -> list[list[str]]:
             rows.append([what, *(f"{each:,.0f}" for each in (*own, *other))])
         listed = mail.iter_messages("all", page_size=1_000)
         if {each.memberships[0].uid: each.size_bytes async for each in listed} != sizes:
-            raise RuntimeError("messages are missing, or there twice")
+            raise RuntimeError("messages are missing or duplicated")
         return rows
 
 
 def main(options: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench import", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="5,000 mails, and write no figures")
+    parser.add_argument("--quick", action="store_true", help="use 5,000 messages; record nothing")
     chosen = parser.parse_args(options)
     count = 5_000 if chosen.quick else 100_000
     with tempfile.TemporaryDirectory(prefix="mailraft-import-") as name:

@@ -1,9 +1,8 @@
-"""What memory large messages take: make large.
+"""Measure the memory that large messages need.
 
-Ten messages of 50 MiB are uploaded from files, appended and downloaded again, all at once: directly
-to the leaders, then through the router. Told is each process's resident memory above idle at its
-greatest. Memtables and the block cache count in it, as large as they are configured. Needs 2 GiB of
-disk in the temporary folder.
+Ten messages of 50 MiB are uploaded, appended and downloaded concurrently, first directly and then
+through the router. The report shows each process's peak resident memory above idle, including
+memtables and block cache. The temporary directory needs 2 GiB.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ DEADLINE_S: Final = 600.0
 
 
 def _make_file(path: Path, size_bytes: int) -> str:
-    """A message that does not compress; its hash."""
+    """Write an incompressible message to a file and return its SHA-256 hash."""
     with path.open("wb") as file:
         file.write(b"Subject: large\r\n\r\n")
         while left := size_bytes - file.tell():
@@ -48,11 +47,11 @@ async def _one(mail: AsyncClient, account: str, path: Path, wanted: str) -> None
     async for chunk in mail.download(account, stored.message_id, deadline_s=DEADLINE_S):
         sha256.update(chunk)
     if sha256.hexdigest() != wanted:
-        raise AssertionError(f"{account}: other bytes came back")
+        raise AssertionError(f"{account}: the downloaded content differs")
 
 
 async def _sample(pids: dict[str, int], peak_mib: dict[str, float]) -> None:
-    """Keep the greatest, until cancelled."""
+    """Record each process's peak memory in `peak_mib` until cancelled."""
     while True:
         for name, pid in pids.items():
             peak_mib[name] = max(peak_mib[name], memory_mib(pid))
@@ -92,7 +91,7 @@ async def _both_ways(size_bytes: int) -> None:
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="bench large", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="messages of 4 MiB")
+    parser.add_argument("--quick", action="store_true", help="use messages of 4 MiB")
     quick = parser.parse_args(arguments).quick
     asyncio.run(_both_ways(4 * MIB if quick else limits.UPLOAD_MAX_BYTES))
     return 0

@@ -1,8 +1,7 @@
-"""Locust users on a cluster of their own, and a count of all mail at the end: make load.
+"""Run a Locust load test on a local cluster, and verify the final message count.
 
-Starts three nodes and a router, and a locust master with workers (bench/locustfile.py has the
-users). Every mail that was acknowledged has to be there, once. Ends with 1 if a request failed
-after all its retries, if the counts differ, or if the time was over first.
+The users are defined in bench/locustfile.py. The exit status is 1 if a request fails after all
+retries, if the stored and acknowledged counts differ, or if the time limit is reached.
 """
 
 from __future__ import annotations
@@ -28,19 +27,19 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.cluster.ops.local.ports import choose
 
 LOCUSTFILE = Path(__file__).with_name("locustfile.py")
-RECORDED_REQUESTS = 1_000_000  # from so many on a run is worth a place in docs/figures.md
+RECORDED_REQUESTS = 1_000_000  # Only runs of at least this size update docs/figures.md.
 SHARES = (0.5, 0.95, 0.99, 0.999)
-DELIVERING = ("deliver", "watch")  # requests that add a mail each
+DELIVERING = ("deliver", "watch")  # Each of these requests stores one message.
 WORKERS_DEADLINE_S = 60
 COUNT_DEADLINE_S = 60.0
 STOP_DEADLINE_S = 30.0
-# From the first worker to the last report, but for the load itself.
+# The time allowed for startup and reporting, in addition to the load itself.
 END_DEADLINE_S = 240.0
 
 
 @dataclass(frozen=True, slots=True)
 class Requests:
-    """Of one kind. took: latency in milliseconds, as locust rounds it, to how many had it."""
+    """Statistics of one request type. `took` maps rounded latencies in ms to their counts."""
 
     name: str
     count: int
@@ -49,7 +48,7 @@ class Requests:
     took: Mapping[int, int]
 
     def percentile_ms(self, share: float) -> int:
-        """The smallest latency that at least this share of all do not pass; 0 of none."""
+        """Return the nearest-rank latency quantile `share`, or 0 if there were no requests."""
         seen = 0
         for latency_ms, count in sorted(self.took.items()):
             seen += count
@@ -60,7 +59,11 @@ class Requests:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """retries: by who retried and why. failed: by request and error. found: mails at the end."""
+    """The result of a load test.
+
+    `retries` is keyed by retrying layer and reason, and `failed` by request and error. `found` is
+    the final number of stored messages.
+    """
 
     requests: Sequence[Requests]
     retries: Mapping[str, int]
@@ -71,7 +74,7 @@ class Run:
 
     @property
     def total(self) -> Requests:
-        """All kinds together."""
+        """The combined statistics of all request types."""
         took: Counter[int] = Counter()
         for each in self.requests:
             took.update(each.took)
@@ -85,17 +88,17 @@ class Run:
 
     @property
     def acknowledged(self) -> int:
-        """Mails."""
+        """The number of acknowledged messages."""
         return sum(each.count - each.failed for each in self.requests if each.name in DELIVERING)
 
     @property
     def good(self) -> bool:
-        """Every request succeeded in the end, and every mail is there once."""
+        """Whether all requests succeeded and the stored and acknowledged counts match."""
         return not self.total.failed and self.acknowledged == self.found
 
 
 def read_requests(stats: str) -> list[Requests]:
-    """Of the statistics that locust writes as JSON."""
+    """Parse Locust's JSON statistics."""
     return sorted(
         (
             Requests(
@@ -112,7 +115,7 @@ def read_requests(stats: str) -> list[Requests]:
 
 
 def report(run: Run) -> Iterator[str]:
-    """In Markdown."""
+    """Yield the lines of the Markdown report."""
     total = run.total
     rate = total.count / run.took_s
     yield f"{total.count:,} requests, {run.users} in flight: {rate:,.0f} a second."
@@ -143,16 +146,13 @@ def _listed(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count:,} × {why}" for why, count in sorted(counts.items())) or "none"
 
 
-# ---- a run ---------------------------------------------------------------------------------------
-
-
 def _locust(arguments: list[str], env: dict[str, str], log: IO[str]) -> subprocess.Popen[str]:
     command = [sys.executable, "-m", "locust", "-f", str(LOCUSTFILE), "--headless", *arguments]
     return subprocess.Popen(command, env=env, stdout=log, stderr=log, text=True)
 
 
 def load(cluster: LocalCluster, asked: argparse.Namespace, folder: Path) -> None:
-    """Run locust until it has done what is asked, or the time is over."""
+    """Run Locust until the request count or the time limit is reached."""
     env = {
         **os.environ,
         "MAILRAFT_SERVER": cluster.router_address,
@@ -169,7 +169,7 @@ def load(cluster: LocalCluster, asked: argparse.Namespace, folder: Path) -> None
         wait = ["--expect-workers", str(asked.workers)]
         wait += ["--expect-workers-max-wait", str(WORKERS_DEADLINE_S)]
         bind = ["--master-bind-host", "127.0.0.1", "--master-bind-port", str(port)]
-        # Requests that run when there are enough are waited for, and counted.
+        # Requests that are in flight at the end are awaited and counted.
         wait += ["--stop-timeout", f"{STOP_DEADLINE_S:.0f}"]
         results = ["--json-file", str(folder / "requests"), "--only-summary"]
         master = _locust(["--master", *bind, *wait, *users, *results], env, log)
@@ -177,7 +177,7 @@ def load(cluster: LocalCluster, asked: argparse.Namespace, folder: Path) -> None
             threads = {**env, "LOCUST_SKIP_MONKEY_PATCH": "1"}
             workers += (_locust(["--worker", *join], threads, log) for _ in range(asked.workers))
             master.wait(asked.seconds + END_DEADLINE_S)
-            for worker in workers:  # locust's master leaves those alone that stopped their users
+            for worker in workers:  # The master does not stop workers whose users have stopped.
                 worker.terminate()
                 worker.wait(STOP_DEADLINE_S)
         finally:
@@ -187,7 +187,7 @@ def load(cluster: LocalCluster, asked: argparse.Namespace, folder: Path) -> None
 
 
 async def count(cluster: LocalCluster) -> int:
-    """How many messages all accounts have, as their leaders know."""
+    """Count the messages of all accounts with linearizable reads."""
     found = 0
     async with cluster.client(deadline_s=COUNT_DEADLINE_S) as mail:
         async for account in mail.list_accounts(consistency=Consistency.LINEARIZABLE):
@@ -196,7 +196,7 @@ async def count(cluster: LocalCluster) -> int:
 
 
 async def run(asked: argparse.Namespace, folder: Path) -> Run:
-    """The whole of it."""
+    """Start a cluster, run the load test and collect its results."""
     async with local_cluster() as cluster:
         began_s = time.monotonic()
         await asyncio.to_thread(load, cluster, asked, folder)
@@ -211,9 +211,9 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="bench load", description=__doc__)
     parser.add_argument("--requests", type=int, default=20_000)
     parser.add_argument("--quick", dest="requests", action="store_const", const=1_000)
-    parser.add_argument("--users", type=int, default=128, help="how many are in flight")
-    parser.add_argument("--workers", type=int, default=2, help="processes of locust")
-    parser.add_argument("--seconds", type=float, default=6 * 3600.0, help="at most")
+    parser.add_argument("--users", type=int, default=128, help="number of requests in flight")
+    parser.add_argument("--workers", type=int, default=2, help="number of Locust workers")
+    parser.add_argument("--seconds", type=float, default=6 * 3600.0, help="time limit")
     asked = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="mailraft-load-") as name:
         folder = Path(name)

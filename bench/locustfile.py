@@ -71,7 +71,7 @@ from mailraft.v1 import search_pb2
 from mailraft.wire import tokens
 from mailraft.wire.errors import AccountExistsError
 
-# Heartbeats, a second each, that a worker may miss: one on a machine that is all busy is not gone.
+# A worker may miss this many one-second heartbeats, because a saturated machine delays them.
 runners.HEARTBEAT_LIVENESS = 30
 
 SERVER = os.environ.get("MAILRAFT_SERVER", "127.0.0.1:7400")
@@ -80,13 +80,13 @@ REQUESTS = int(os.environ.get("MAILRAFT_REQUESTS", "0"))
 SECONDS = float(os.environ.get("MAILRAFT_SECONDS", "inf"))
 OUTCOME_FILE = os.environ.get("MAILRAFT_OUTCOME", "")
 ACCOUNTS = 1_000
-BODY_BYTES_MEAN = 4_300  # as in the corpora that mail servers are measured with
+BODY_BYTES_MEAN = 4_300  # This matches common mail benchmark corpora.
 BODIES = 256
-WATCHED = 20  # accounts of each process
+WATCHED = 20  # accounts per process
 PAGE, MATCHES = 50, 20
 FLAGGED = search_pb2.MessageFilter(has_keyword="$flagged")
 DEADLINE_S = 20.0
-PATIENCE_S = 300.0  # of a user, who calls again when the client has given up
+PATIENCE_S = 300.0  # A user keeps retrying for this long after the client gives up.
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
 TOLD_DEADLINE_S = 120.0
 LOOK_EVERY_S = 0.5
@@ -95,14 +95,14 @@ T = TypeVar("T")
 
 
 def _bodies() -> list[str]:
-    """Text of which about half is incompressible, so that it compresses as mail does."""
+    """Return message bodies that compress to about half their size, as real mail does."""
     chance = random.Random(1)
     sizes = (chance.expovariate(1 / BODY_BYTES_MEAN) for _ in range(BODIES))
     return [chance.randbytes(int(size) // 2 + 1).hex() for size in sizes]
 
 
 class Bridge:
-    """An event loop in a thread, for greenlets of the thread that makes this."""
+    """Runs an asyncio event loop in a thread on behalf of the creating thread's greenlets."""
 
     def __init__(self) -> None:
         self._loop = uvloop.new_event_loop()
@@ -112,7 +112,7 @@ class Bridge:
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """What it returns or raises; other greenlets run meanwhile."""
+        """Run a coroutine on the event loop and return its result, blocking only this greenlet."""
         waiting = AsyncResult()
         self._loop.call_soon_threadsafe(self._begin, work, waiting)
         done: asyncio.Task[T] = waiting.get()
@@ -121,7 +121,7 @@ class Bridge:
     def _begin(self, work: Coroutine[Any, Any, T], waiting: AsyncResult) -> None:
         def end(done: asyncio.Task[T]) -> None:
             self._done.append((waiting, done))
-            self._news.send()  # the one call of gevent that another thread may make
+            self._news.send()  # This is gevent's only thread-safe call.
 
         self._loop.create_task(work).add_done_callback(end)
 
@@ -132,14 +132,14 @@ class Bridge:
 
 
 class Service:
-    """What the users of one process share."""
+    """The client and state that all Locust users of one process share."""
 
     bridge: ClassVar[Bridge]
     mail: ClassVar[AsyncClient | None] = None
     push: ClassVar[Push]
     bodies: ClassVar[list[str]] = _bodies()
-    known: ClassVar[set[str]] = set()  # accounts that are there
-    retries: ClassVar[Counter[str]] = Counter()  # of users, by the reason of the try before
+    known: ClassVar[set[str]] = set()  # accounts that are known to exist
+    retries: ClassVar[Counter[str]] = Counter()  # retries by users, keyed by error reason
 
     @classmethod
     def open(cls) -> None:
@@ -156,7 +156,7 @@ class Service:
 
     @classmethod
     def all_retries(cls) -> Counter[str]:
-        """Of the client and of the users, since the process began."""
+        """Return the retries by the client and by the users since the process started."""
         dispatcher = cls.mail._transport.dispatcher if cls.mail is not None else None
         of_client = {} if dispatcher is None else dispatcher.nodes.balancer.retries.reasons
         found = Counter({f"client {reason}": count for reason, count in of_client.items()})
@@ -166,24 +166,24 @@ class Service:
     @classmethod
     async def ensure(cls, account: str) -> None:
         if account not in cls.known:
-            with contextlib.suppress(AccountExistsError):  # another process was here
+            with contextlib.suppress(AccountExistsError):  # Another process created it.
                 assert cls.mail is not None
                 await cls.mail.create_account(account)
             cls.known.add(account)
 
 
 class Push:
-    """A stream of the changes of accounts that only this process delivers to."""
+    """Watches the changes of accounts to which only this process delivers."""
 
     def __init__(self, mail: AsyncClient) -> None:
-        # By account: up to where it was told.
+        # The last state that the watch reported for each account.
         self._states = dict.fromkeys((f"watched-{uuid4()}" for _ in range(WATCHED)), "")
         self._news = asyncio.Condition()
         self._mail = mail
         self._listening: asyncio.Task[None] | None = None
 
     async def account(self, chance: random.Random) -> str:
-        """Any that is watched."""
+        """Return a random watched account once its watch is established."""
         if self._listening is None:
             self._listening = asyncio.create_task(self._listen())
         account = chance.choice(list(self._states))
@@ -191,7 +191,7 @@ class Push:
         return account
 
     async def told(self, account: str, state: str) -> None:
-        """Returns once the change to this state was told; TimeoutError after TOLD_DEADLINE_S."""
+        """Wait until the watch reports `state` or a later one, or raise TimeoutError."""
         wanted = tokens.decode_state(state)
         await self._until(lambda: tokens.decode_state(self._states[account]) >= wanted)
 
@@ -210,7 +210,7 @@ class Push:
 
 
 class MailUser(User):
-    """One request after the other."""
+    """A Locust user that sends the request mix, one request at a time."""
 
     wait_time = constant(0)
     _numbers = itertools.count(1)
@@ -219,7 +219,7 @@ class MailUser(User):
         self.chance = random.Random(f"{os.getpid()} {next(self._numbers)}")
         assert Service.mail is not None
         self.mail = Service.mail
-        self.page = ("", [""])  # the account whose inbox was listed last, and what was in it
+        self.page = ("", [""])  # The last listed account and its message IDs.
 
     @task(30)
     def deliver(self) -> None:
@@ -278,8 +278,6 @@ class MailUser(User):
 
         self._measured("watch", until_told, lambda _: len(raw))
 
-    # ---- inside ----------------------------------------------------------------------------------
-
     def _account(self) -> str:
         account = f"load-{self.chance.randrange(ACCOUNTS)}"
         if account not in Service.known:
@@ -291,7 +289,7 @@ class MailUser(User):
         return account, self.chance.choice(messages)
 
     def _raw(self) -> bytes:
-        """A mail like no other."""
+        """Return a message with a unique subject."""
         subject, body = self.chance.getrandbits(64), self.chance.choice(Service.bodies)
         return f"Subject: load {subject:x}\r\n\r\n{body}\r\n".encode()
 
@@ -301,7 +299,7 @@ class MailUser(User):
         call: Callable[[], Awaitable[T]],
         size: Callable[[T], int] = lambda _: 0,
     ) -> T | None:
-        """Run one call and tell locust: latency in ms with all retries, bytes of mail moved."""
+        """Run a call, and report its latency, including retries, and its size to Locust."""
         began_s, failed, answer = time.perf_counter(), None, None
         try:
             answer = Service.bridge.run(_persistently(call))
@@ -330,7 +328,7 @@ async def _persistently(call: Callable[[], Awaitable[T]]) -> T:
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
 
-# ---- a run: its length, and the retries of all its workers ---------------------------------------
+# ---- The following hooks limit the run's length and collect the retries of all workers. ----------
 
 _told: dict[str, Counter[str]] = {}  # by worker
 
@@ -347,8 +345,8 @@ def _stop_after(environment: Environment, requests: int) -> None:
     while environment.stats.total.num_requests < requests and time.monotonic() < end_s:
         gevent.sleep(LOOK_EVERY_S)
     assert environment.runner is not None
-    environment.runner.stop()  # waits until what runs is done
-    gevent.sleep(2 * runners.WORKER_REPORT_INTERVAL)  # and told
+    environment.runner.stop()  # This waits for requests in flight.
+    gevent.sleep(2 * runners.WORKER_REPORT_INTERVAL)  # Wait for the final worker reports.
     environment.runner.quit()
 
 

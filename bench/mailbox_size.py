@@ -1,9 +1,9 @@
-"""What a mailbox of a million messages costs beside one of a thousand: make mailbox-size.
+"""Measure how the cost of each operation depends on the size of the mailbox.
 
-All lie in one shard of one node and are built through its state machine and engine, without network
-or consensus. Then every operation is measured on each in turns, at random places, with the default
-cache after all was read once. Nothing waits for the disk: a flush costs the same whatever the
-mailbox, and would hide what is compared here.
+All mailboxes are in one shard, and are accessed through the state machine and storage engine
+without network or consensus. Operations run on each mailbox in rotation, at random positions, with
+a warm cache of the default size. Nothing is flushed, because that constant cost would hide the
+differences.
 """
 
 from __future__ import annotations
@@ -50,16 +50,16 @@ BODY_BYTES: Final = 200
 ITEMS_PER_COMMAND: Final = 250
 COMMANDS_PER_ENTRY: Final = 4
 COMPACT_EVERY_ENTRIES: Final = 50
-# Between two messages; and how far from that order most of them came in.
+# The interval between message dates, and the maximum random deviation from it.
 APART_MS: Final = 30_000
 JITTER_MS: Final = 3_600_000
-# Share of messages whose date has nothing to do with their UID, as imported ones have.
+# The fraction of messages whose date is unrelated to their UID, as after an import.
 SCATTERED: Final = 0.1
 KEYWORDS: Final = (("$seen",), ("$seen", "$flagged"), ())
 
 
 class Shard:
-    """One shard of a node: a store, and the state machine over it."""
+    """A store and a state machine that form one shard, without consensus."""
 
     def __init__(self, folder: Path) -> None:
         self._machine = MailStateMachine()
@@ -74,7 +74,7 @@ class Shard:
         return self._store.view(GROUP)
 
     def commit(self, *proposals: Proposal) -> None:
-        """One log entry, written and applied as a leader does it, but for the flush."""
+        """Write and apply one log entry as a leader does, but without flushing."""
         payload, packed = self._machine.encode(proposals)
         self._index += 1
         entry = Entry(self._index, TERM, EntryKind.COMMAND, payload, packed)
@@ -87,13 +87,13 @@ class Shard:
 
 
 class Mailbox:
-    """The inbox of an account, with `size` messages."""
+    """An account's INBOX that is filled with `size` messages."""
 
     def __init__(self, shard: Shard, size: int) -> None:
         self.shard, self.size = shard, size
         self.account = f"with-{size}"
         self.random = random.Random(size)
-        self._number = 0  # of the last message
+        self._number = 0  # The number of the last message.
         created = command_pb2.Command(time_ms=START_MS)
         created.create_account.account_id = self.account
         shard.commit(Proposal(created))
@@ -107,7 +107,7 @@ class Mailbox:
         return self.shard.view
 
     def append(self, count: int) -> Proposal:
-        """An append of so many new messages, each with a body and a Message-ID of its own."""
+        """Return a proposal that appends `count` unique messages."""
         command = command_pb2.Command(time_ms=START_MS + self._number)
         command.append.account_id = self.account
         packed = []
@@ -143,7 +143,7 @@ class Mailbox:
                 yield self.append(min(left, ITEMS_PER_COMMAND))
 
 
-# ---- what is measured: each prepares a call, then only the call is timed -------------------------
+# ---- Each operation below prepares and returns a call, and only that call is timed. --------------
 
 Call = Callable[[], object]
 
@@ -154,7 +154,7 @@ def _page(mailbox: Mailbox, order: queries.Order, cursor: queries.PageCursor | N
 
 
 def _uid(mailbox: Mailbox) -> int:
-    """Any, with a whole page behind it in each direction."""
+    """Return a random UID that has a full page of messages on both sides."""
     return mailbox.random.randint(PAGE + 1, mailbox.size - PAGE)
 
 
@@ -169,7 +169,7 @@ def page_after_uid(mailbox: Mailbox) -> Call:
 
 
 def page_by_date(mailbox: Mailbox) -> Call:
-    """From the time of any message on."""
+    """Prepare reading a page in date order, starting at a random message."""
     validity = queries.mailbox(mailbox.view, mailbox.account, INBOX).uid_validity
     uid = _uid(mailbox)
     time_ms = queries.message(mailbox.view, mailbox.account, uid).internal_time_ms  # id = UID here
@@ -183,7 +183,7 @@ def one_message(mailbox: Mailbox) -> Call:
 
 
 def counts(mailbox: Mailbox) -> Call:
-    """As GetMailbox: the counters and the keywords in use."""
+    """Prepare reading the counters and the keywords in use, as GetMailbox does."""
     view, account = mailbox.view, mailbox.account
     return lambda: (
         queries.mailbox(view, account, INBOX),
@@ -219,7 +219,7 @@ OPERATIONS: Final[dict[str, Callable[[Mailbox], Call]]] = {
 
 
 def medians_us(mailboxes: Sequence[Mailbox], rounds: int) -> Iterator[tuple[str, list[float]]]:
-    """By operation, for each mailbox. A round does each once on all, in an order that changes."""
+    """Yield each operation's median time per mailbox, alternating the order of mailboxes."""
     took_us: dict[str, list[list[float]]] = {name: [[] for _ in mailboxes] for name in OPERATIONS}
     for number in range(WARM_UP_ROUNDS + rounds):
         for name, prepare in OPERATIONS.items():
@@ -236,7 +236,9 @@ def medians_us(mailboxes: Sequence[Mailbox], rounds: int) -> Iterator[tuple[str,
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="bench mailbox-size", description=__doc__)
-    parser.add_argument("--messages", type=int, default=SIZES[-1], help="of the largest mailbox")
+    parser.add_argument(
+        "--messages", type=int, default=SIZES[-1], help="size of the largest mailbox"
+    )
     parser.add_argument("--quick", dest="messages", action="store_const", const=SIZES[1])
     messages = parser.parse_args(arguments).messages
     with tempfile.TemporaryDirectory(prefix="mailraft-size-") as folder:
@@ -244,7 +246,7 @@ def main(arguments: Sequence[str]) -> int:
         sizes = [each for each in SIZES if each < messages] + [max(messages, SIZES[0])]
         mailboxes = [Mailbox(shard, size) for size in sizes]
         for _ in shard.view.scan(b"", b"\xff\xff\xff"):
-            pass  # read all of it once
+            pass  # Reading everything once warms the cache.
         rows = [
             (name, *(f"{each:,.0f}" for each in took_us))
             for name, took_us in medians_us(mailboxes, ROUNDS)

@@ -1,10 +1,9 @@
-"""Simulates placement on 1,000 nodes: make placement.
+"""Simulate replica placement on 1,000 nodes.
 
-Nothing here is measured in time, so each run writes the same bytes, on any machine; a test
-compares them with the page. Four nodes share a host (weights 1, 1, 2 and 4), hosts are in ten
-zones. A tenth of the nodes is in the zone that joins or leaves; the node that joins has weight 2,
-the one that leaves or is replaced weight 1, the one whose weight changes weight 4.
-docs/decisions/0008-placement.md says why it works so.
+The result is deterministic, and a test compares it with docs/figures.md. Each host has four nodes
+with weights 1, 1, 2 and 4, and the hosts are in ten zones. A joining or leaving zone has a tenth of
+the nodes. A joining node has weight 2, a leaving or replaced node weight 1, and a reweighted node
+weight 4. See docs/decisions/0008-placement.md.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -23,8 +22,8 @@ from mailraft.cluster.control.topology.zones import Node, Topology
 
 ZONES = 10
 NODES_PER_HOST = 4
-WEIGHTS_MILLI = (1_000, 1_000, 2_000, 4_000)  # of the nodes of each host, which share its cores
-REWEIGHED = 4  # its weight is 4,000 at first
+WEIGHTS_MILLI = (1_000, 1_000, 2_000, 4_000)  # The weights of the nodes of one host.
+REWEIGHED = 4  # This node starts with weight 4,000.
 
 
 @dataclass(frozen=True)
@@ -50,12 +49,12 @@ CHANGES = (
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a change of the nodes does; figures count replicas."""
+    """The effect of one topology change, counted in replicas."""
 
     name: str
     minimum: float
     moved: int
-    moved_anew: int  # if all were placed by the ring again
+    moved_anew: int  # The moves if all replicas were placed again by the hash ring.
     skew: float
     leader_skew: float
     leaders_changed: int
@@ -67,7 +66,7 @@ class Outcome:
 
 @dataclass(frozen=True)
 class Simulation:
-    """The first placement, and each change from there."""
+    """The balance of the initial placement, and the effect of each change to it."""
 
     size: Size
     skew: float
@@ -76,7 +75,7 @@ class Simulation:
 
 
 def cluster(count: int) -> list[Node]:
-    """Nodes, four to a host, hosts in ten zones."""
+    """Return `count` nodes, with four per host and the hosts spread over ten zones."""
     return [_node(number, _host(number) % ZONES) for number in range(1, count + 1)]
 
 
@@ -90,7 +89,7 @@ def _node(number: int, zone: int) -> Node:
 
 
 def simulate(size: Size) -> Simulation:
-    """All changes, each by itself."""
+    """Simulate each topology change separately, starting from the same placement."""
     nodes = cluster(size.nodes)
     before = place(nodes, range(1, size.shards + 1), size.replication)
     return Simulation(
@@ -116,7 +115,7 @@ def _outcome(name: str, before: Placement, nodes: Sequence[Node], replication: i
 
 
 def changed(name: str, nodes: Sequence[Node]) -> list[Node]:
-    """The nodes after a change."""
+    """Return the nodes after the named topology change."""
     after = {node.id: node for node in nodes}
     new = len(nodes) + 1
     match name:
@@ -142,7 +141,7 @@ def changed(name: str, nodes: Sequence[Node]) -> list[Node]:
 def _minimum(
     before: Placement, nodes: Iterable[Node], after_nodes: Iterable[Node], replication: int
 ) -> float:
-    """What has to move: all of who goes, up to the share of who comes or has another weight."""
+    """Return the minimum number of replicas that a topology change must move."""
     old = {node.id: node for node in nodes}
     new = {node.id: node for node in after_nodes}
     loads = load(before)
@@ -158,12 +157,12 @@ def _minimum(
 
 
 def moved(before: Placement, after: Placement) -> int:
-    """Replicas on nodes that did not hold them before."""
+    """Count the replicas on nodes that did not hold them before."""
     return sum(len(set(chosen) - set(before[shard])) for shard, chosen in after.items())
 
 
 def report(simulation: Simulation) -> Iterator[str]:
-    """In Markdown."""
+    """Yield the lines of the Markdown report."""
     size = simulation.size
     yield (
         f"`make placement`, a simulation: {size.shards:,} shards with {size.replication} replicas "

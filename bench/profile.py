@@ -1,7 +1,7 @@
-"""Where the processor time and the written bytes of the compared works go: make profile.
+"""Attribute the CPU time and disk writes of the comparison workloads to components.
 
-The cluster and the client are those of `make compare`. It needs perf (`apt install linux-perf`),
-and the right to watch the kernel with it.
+The cluster and client are those of the compare benchmark. This needs perf (`apt install
+linux-perf`) and permission to profile the kernel.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from bench.compare.results import QUICK, Scale
 from bench.compare.rows import ROWS
 from bench.harness import Work, cpu_s, run, run_units
 
-# Of each work, the first row that has an aim.
+# Each workload takes the title of its first row that has a baseline.
 TITLES: Final = {row.work: row.title for row in reversed(ROWS) if row.work and row.baseline}
-# By a part of the name of a file of code. The first that fits counts.
+# Components by a substring of the shared object's name. The first match counts.
 LIBRARIES: Final = {
     "kernel": "kernel",
     "rocksdict": "RocksDB",
@@ -42,14 +42,14 @@ LIBRARIES: Final = {
     "": "other",
 }
 SHOWN: Final = ("Python", "kernel", "RocksDB", "gRPC", "protobuf", "native core", "other")
-# By the name of a thread. Whatever the others write goes to the write-ahead log.
+# Write categories by thread name. Writes of other threads count as write-ahead log.
 WRITERS: Final = {"rocksdb:high": "blob files and tables", "rocksdb:low": "compaction"}
 LOG: Final = "write-ahead log"
 PERF_DEADLINE_S: Final = 60.0
 
 
 def shares(report: str) -> Counter[str]:
-    """Hundredths of a percent by library, from `perf report --sort dso`."""
+    """Parse `perf report --sort dso` into hundredths of a percent per component."""
     found: Counter[str] = Counter()
     for line in report.splitlines():
         if line.strip() and not line.startswith("#"):
@@ -61,7 +61,7 @@ def shares(report: str) -> Counter[str]:
 
 async def _sampled(work: Work, pids: Sequence[int], seconds: float, samples: Path) -> Counter[str]:
     watched = ",".join(map(str, pids))
-    # Not by the event loop: uvloop forks, and gRPC aborts in the child.
+    # The event loop is not used because uvloop forks, and gRPC aborts in the child.
     perf = await asyncio.to_thread(
         subprocess.Popen,
         ["perf", "record", "-q", "--event=cpu-clock", f"--pid={watched}", f"--output={samples}"],
@@ -79,14 +79,14 @@ async def _sampled(work: Work, pids: Sequence[int], seconds: float, samples: Pat
     )
     found = shares(report.stdout.decode())
     if not found["kernel"]:
-        raise SystemExit("perf may not watch the kernel: run this as root")
+        raise SystemExit("perf is not permitted to profile the kernel; run this as root")
     return found
 
 
 async def _row(
     name: str, work: Work, pids: Sequence[int], seconds: float, folder: Path
 ) -> list[str]:
-    await disk.settled(folder)  # compaction of the work before is not this one's
+    await disk.settled(folder)  # Exclude compaction caused by the previous workload.
     await run(work, seconds / 5)
     before_s = cpu_s(pids)
     done = await run(work, seconds)
@@ -104,11 +104,11 @@ async def _row(
 
 
 def _written(pids: Iterable[int]) -> Counter[str]:
-    """Bytes so far, by what they are."""
+    """Return the bytes that the processes have written so far, by category."""
     found: Counter[str] = Counter()
     for pid in pids:
         for thread in Path(f"/proc/{pid}/task").iterdir():
-            with suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+            with suppress(FileNotFoundError, ProcessLookupError):  # The thread may have exited.
                 counts = (thread / "io").read_text("ascii").split()
                 what = WRITERS.get((thread / "comm").read_text("ascii").strip(), LOG)
                 found[what] += int(counts[counts.index("write_bytes:") + 1])
@@ -132,7 +132,7 @@ async def _measure(folder: Path, scale: Scale) -> list[str]:
         await server.start(folder / "cluster")
         stack.push_async_callback(client.close)
         await client.open(server.address, scale.large_mailbox)
-        gc.freeze()  # as the clients of the comparison do
+        gc.freeze()  # The comparison's clients do this too.
         pids, works = server.pids(), client.works
         rows = [
             await _row(name, works[name], pids, scale.slice_s, folder) for name in reversed(TITLES)
@@ -148,7 +148,7 @@ async def _measure(folder: Path, scale: Scale) -> list[str]:
 
 def main(options: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench profile", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="less of all, and write no figures")
+    parser.add_argument("--quick", action="store_true", help="run briefly and record nothing")
     quick = parser.parse_args(options).quick
     if shutil.which("perf") is None:
         print("perf is not installed: apt install linux-perf", file=sys.stderr)

@@ -1,7 +1,7 @@
-"""What changes with more nodes, shards, bytes and callers: make scale (10 minutes).
+"""Measure the effect of node count, shard count, message size and concurrency.
 
-One number is varied at a time. All nodes and the caller share this machine, so more nodes do not
-make it faster; the processor time of a delivery says what nodes with a machine each could do.
+One parameter varies at a time. All processes share this machine, so more nodes add no throughput.
+The CPU time per delivery indicates what nodes on separate machines could achieve.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ WARM_UP_S, SECONDS = 1.0, 4.0
 SETTLE_S, IDLE_S = 5.0, 5.0
 DEADLINE_S = 60.0
 REPLICAS_MAX = 3
-FETCHED_MAX = 2_000  # of the last mails, which fetches choose among
+FETCHED_MAX = 2_000  # Fetches choose among this many recent messages.
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """callers: calls in flight of one client."""
+    """One configuration to measure. `callers` is the number of calls in flight."""
 
     nodes: int = 3
     shards: int = 8
@@ -42,7 +42,7 @@ class Setting:
     callers: int = 128
 
 
-# Those of one cluster stand together.
+# Configurations that share a cluster must be adjacent.
 SETTINGS = {
     "3 nodes, 8 shards, 4 KiB, 128 in flight": Setting(),
     "64 KiB mails": Setting(mail_bytes=64 * KIB),
@@ -62,7 +62,7 @@ HEADS = ("", "delivered/s", "p50 ms", "p99 ms", "CPU ms", "fetched/s", "pages of
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What was measured of one setting. cpu_ms: of all nodes together, for one delivery."""
+    """The results of one configuration. `cpu_ms` is the CPU time of all nodes per delivery."""
 
     deliver: Done
     cpu_ms: float
@@ -74,7 +74,7 @@ class Seen:
         return self.deliver, self.fetch, self.page
 
     def cells(self) -> Iterator[str]:
-        """As HEADS says."""
+        """Yield the table cells in the order of the column headings."""
         yield f"{self.deliver.per_s:,.0f}"
         yield f"{self.deliver.p50_ms:,.0f}"
         yield f"{self.deliver.p99_ms:,.0f}"
@@ -85,8 +85,10 @@ class Seen:
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """Of an idle node: percent of a core, resident memory. disk_ratio: bytes on the disk of a
-    replica a byte of mail, the log that is not compacted yet included; None: no mail.
+    """The CPU and memory use of an idle node, and the disk usage of a cluster.
+
+    `disk_ratio` is a replica's bytes on disk per message byte, including the uncompacted log. It is
+    None if no messages were stored.
     """
 
     nodes: int
@@ -96,11 +98,11 @@ class Cluster:
     disk_ratio: float | None
 
 
-IDLE_ONLY = (10, 8)  # nodes, shards: more nodes than two cores can load
+IDLE_ONLY = (10, 8)  # Nodes and shards of a cluster that is too large to load on two cores.
 
 
 class Rig:
-    """A cluster with accounts, and a client."""
+    """Runs the scale measurements on one cluster."""
 
     def __init__(self, cluster: LocalCluster, mail: AsyncClient) -> None:
         self._mail = mail
@@ -111,7 +113,9 @@ class Rig:
         self._disk_before = self._stored_bytes = 0
 
     async def fill(self) -> None:
-        """Each account has a page full of mail: pages cost the same from the first one on."""
+        """Create the accounts with one full page of messages each, so that all pages cost the
+        same.
+        """
         page = [b"Subject: first %d\r\n\r\n" % number for number in range(PAGE)]
         accounts = iter(self._accounts)
 
@@ -125,7 +129,7 @@ class Rig:
         self._disk_before = self._disk_bytes()
 
     async def idle(self) -> tuple[float, float]:
-        """Percent of a core and MiB of a node, when nothing runs but what keeps it together."""
+        """Return an idle node's CPU use in percent of a core, and its memory in MiB."""
         await asyncio.sleep(SETTLE_S)
         before_s = cpu_s(self._pids)
         await asyncio.sleep(IDLE_S)
@@ -134,13 +138,13 @@ class Rig:
 
     @property
     def disk_ratio(self) -> float:
-        """Of everything that was delivered."""
+        """The bytes on disk per delivered message byte and replica."""
         return (self._disk_bytes() - self._disk_before) / self._stored_bytes
 
     async def measure(self, setting: Setting, seconds: float) -> Seen:
-        """Deliveries, then fetches of some of them, then pages."""
+        """Measure deliveries, fetches and listings for one configuration."""
         chance = random.Random(1)
-        # Text of which about half is incompressible, so that it compresses as mail does.
+        # The bodies compress to about half their size, as real mail does.
         bodies = [chance.randbytes(setting.mail_bytes // 2).hex().encode() for _ in range(BODIES)]
         there: list[tuple[str, str]] = []
 
@@ -184,12 +188,12 @@ def _folder_bytes(folder: Path) -> int:
         try:
             found += path.stat().st_blocks * 512
         except FileNotFoundError:
-            continue  # compacted away meanwhile
+            continue  # Compaction has deleted the file.
     return found
 
 
 async def measure(settings: dict[str, Setting], idle_only: bool, seconds: float) -> list[str]:
-    """All of it, in Markdown."""
+    """Measure all configurations, and return the lines of the Markdown report."""
     seen: dict[str, Seen] = {}
     clusters: list[Cluster] = []
     for shape, names in itertools.groupby(settings, lambda name: astuple(settings[name])[:2]):
@@ -210,7 +214,7 @@ async def measure(settings: dict[str, Setting], idle_only: bool, seconds: float)
 
 
 def report(seen: Mapping[str, Seen], clusters: Iterable[Cluster]) -> Iterator[str]:
-    """In Markdown."""
+    """Yield the lines of the Markdown report."""
     yield from figures.table(HEADS, ((name, *each.cells()) for name, each in seen.items()))
     yield ""
     idle = (
@@ -225,7 +229,7 @@ def report(seen: Mapping[str, Seen], clusters: Iterable[Cluster]) -> Iterator[st
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="bench scale", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="three settings, a second each")
+    parser.add_argument("--quick", action="store_true", help="measure three configurations briefly")
     if parser.parse_args(arguments).quick:
         few = dict(list(SETTINGS.items())[2:5])
         print("\n".join(asyncio.run(measure(few, False, 1.0))))

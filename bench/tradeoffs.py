@@ -1,8 +1,7 @@
-"""What each consistency level costs, and what it survives: make tradeoffs (10 minutes).
+"""Measure the cost and the availability under faults of each consistency level.
 
-Three nodes, each a zone of its own, a router and the callers share this machine; the callers talk
-to the nodes directly. Levels take turns call by call, or slice by slice, so that a slow moment
-meets all.
+Three nodes in separate zones, a router and the clients share this machine. Clients connect directly
+to the nodes. The levels are interleaved, so that background load affects all alike.
 """
 
 from __future__ import annotations
@@ -36,14 +35,16 @@ MAIL = b"Subject: hello\r\n\r\n" + b"Hello world.\r\n" * 70  # 1 KB
 PAGE = 10
 DEADLINE_S = 5.0
 CALLERS = 16
-WRITES_A_SECOND = 20  # beside reads, so that there is news
+WRITES_A_SECOND = 20  # Writes run during the reads, so that the data changes.
 ASK_EVERY_S, ASK_DEADLINE_S = 0.1, 1.0
 REST_S, FAULT_S = 1.0, 6.0
 
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """rounds: calls of each level by one caller; slices: of many callers; times: of each fault."""
+    """Repetition counts: `rounds` of single calls, `slices` of concurrent load, `times` per
+    fault.
+    """
 
     rounds: int = 300
     slices: int = 3
@@ -56,13 +57,13 @@ QUICK = Scale(rounds=10, slices=1, slice_s=0.5, times=1)
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Level:
-    """A level of the menu, as arguments of calls."""
+    """A write acknowledgement level or read consistency level, with its call arguments."""
 
     name: str
     args: Mapping[str, Any]
 
     async def call(self, mail: AsyncClient, account: str, deadline_s: float = DEADLINE_S) -> None:
-        """One delivery, or one page of a mailbox."""
+        """Deliver a message for a write level, or list a page for a read level."""
         args: Any = {**self.args, "deadline_s": deadline_s}
         if "ack" in self.args:
             await mail.deliver(MAIL, to=[account], **args)
@@ -88,9 +89,7 @@ READS = (
 
 @dataclass(slots=True)
 class Availability:
-    """Of one level under one fault: calls that began in its time, and the longest time without an
-    answer at the level.
-    """
+    """The calls, successes and longest outage of one consistency level under one fault."""
 
     asked: int = 0
     answered: int = 0
@@ -99,10 +98,10 @@ class Availability:
 
 @dataclass(slots=True)
 class Seen:
-    """Of one level: how long one caller waits, how much many callers get done, and each fault."""
+    """The latency, throughput and availability of one consistency level."""
 
     took_s: list[float] = field(default_factory=list)
-    per_s: list[float] = field(default_factory=list)  # of each slice
+    per_s: list[float] = field(default_factory=list)  # one rate per slice
     under: dict[str, Availability] = field(default_factory=dict)
 
 
@@ -110,7 +109,7 @@ Found = Mapping[Level, Seen]
 
 
 def report(found: Found) -> Iterator[str]:
-    """A line a level. Under a fault: the share that was answered, the longest silence."""
+    """Yield a table with each level's cost, and its success rate and longest outage per fault."""
     faults = list(next(iter(found.values())).under)
     heads = ["level", "p50 ms", "p99 ms", "calls/s", *faults]
     yield from figures.table(heads, ((level.name, *_cells(seen)) for level, seen in found.items()))
@@ -126,7 +125,7 @@ def _cells(seen: Seen) -> Iterator[str]:
 
 @asynccontextmanager
 async def callers(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
-    """A client with the accounts; ACCEPTED is allowed."""
+    """Allow the ACCEPTED level, create the accounts, and yield a client."""
     await cluster.wait_ready()
     async with Operator(cluster.router_address, cluster.credentials()) as operator:
         wanted = admin_pb2.Settings(allow_accepted=True)
@@ -139,11 +138,8 @@ async def callers(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
         yield mail
 
 
-# ---- cost ----------------------------------------------------------------------------------------
-
-
 async def costs(mail: AsyncClient, found: Found, scale: Scale) -> None:
-    """Of all levels; reads go beside a few writes of the same client."""
+    """Measure the latency and throughput of every level. Reads run alongside a few writes."""
     chance = Random(1)
     for levels in (WRITES, READS):
         writing = asyncio.create_task(_write(mail)) if levels is READS else None
@@ -167,7 +163,7 @@ async def _write(mail: AsyncClient) -> None:
 
 
 async def _rate(mail: AsyncClient, level: Level, seconds: float) -> float:
-    """Calls a second of many callers, each one after the other."""
+    """Return the calls per second that concurrent callers achieve at a level."""
 
     async def call(caller: int) -> int:
         await level.call(mail, ACCOUNTS[caller % len(ACCOUNTS)])
@@ -176,12 +172,9 @@ async def _rate(mail: AsyncClient, level: Level, seconds: float) -> float:
     return (await run(Work(CALLERS, call), seconds)).per_s
 
 
-# ---- availability --------------------------------------------------------------------------------
-
-
 @asynccontextmanager
 async def leader_killed(cluster: LocalCluster) -> AsyncIterator[None]:
-    """Kill -9, and started again at the end."""
+    """Kill the shard's leader, and restart it when the block exits."""
     leader, _ = await _leader_and_others(cluster)
     cluster.kill(leader)
     yield
@@ -190,7 +183,7 @@ async def leader_killed(cluster: LocalCluster) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def follower_killed(cluster: LocalCluster) -> AsyncIterator[None]:
-    """The same of one that does not lead."""
+    """Kill a follower of the shard, and restart it when the block exits."""
     _, others = await _leader_and_others(cluster)
     cluster.kill(others[0])
     yield
@@ -199,7 +192,7 @@ async def follower_killed(cluster: LocalCluster) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def leader_cut_off(cluster: LocalCluster) -> AsyncIterator[None]:
-    """A partition: the leader hears no node and none hears it. Callers reach all of them."""
+    """Partition the leader from the other nodes. Clients can still reach every node."""
     assert isinstance(cluster, ProxiedCluster)
     leader, others = await _leader_and_others(cluster)
     await cluster.network.cut(both_ways([leader], others))
@@ -219,7 +212,7 @@ Fault = Callable[[LocalCluster], AbstractAsyncContextManager[None]]
 async def availability(
     cluster: LocalCluster, name: str, fault: Fault, found: Found, times: int
 ) -> None:
-    """Each level is asked at its pace by a client of its own, whether answers come or not."""
+    """Inject a fault while a separate client calls each level at a fixed rate."""
     async with AsyncExitStack() as stack:
         clients = {}
         for level, seen in found.items():
@@ -245,12 +238,12 @@ async def availability(
 
 
 class _Asking:
-    """One level, asked every ASK_EVERY_S."""
+    """Calls one consistency level at a fixed rate and records the outcomes."""
 
     def __init__(self, level: Level, mail: AsyncClient) -> None:
         self._level, self._mail = level, mail
         self.stop = False
-        self._asked: list[tuple[float, float | None]] = []  # when, and when answered
+        self._asked: list[tuple[float, float | None]] = []  # start and success times
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -266,11 +259,11 @@ class _Asking:
             await self._level.call(self._mail, ACCOUNTS[0], ASK_DEADLINE_S)
             answered_s = time.perf_counter()
         except MailraftError:
-            pass  # refused, not in time, or not at the level
+            pass  # The call was rejected, timed out or missed its level.
         self._asked.append((began_s, answered_s))
 
     def count(self, into: Availability, began_s: float, ended_s: float) -> None:
-        """Of what began while the fault was there."""
+        """Add the calls that started during the fault to `into`."""
         inside = [each for each in self._asked if began_s <= each[0] < ended_s]
         answers = sorted(answered for _, answered in self._asked if answered is not None)
         marks = [began_s, *(each for each in answers if began_s < each < ended_s), ended_s]
@@ -280,11 +273,8 @@ class _Asking:
         into.silence_s = max(into.silence_s, silence_s)
 
 
-# ---- all of it -----------------------------------------------------------------------------------
-
-
 async def measure(folder: Path, scale: Scale) -> Found:
-    """Cost on a cluster that is whole, then each fault."""
+    """Measure the costs on a healthy cluster, then the availability under each fault."""
     found = {level: Seen() for level in (*WRITES, *READS)}
     async with LocalCluster(folder / "whole", OPTIONS) as whole:
         async with callers(whole) as mail:
@@ -292,7 +282,7 @@ async def measure(folder: Path, scale: Scale) -> Found:
         print("\n".join(report(found)), flush=True)
         await availability(whole, "leader killed", leader_killed, found, scale.times)
         await availability(whole, "follower killed", follower_killed, found, scale.times)
-    # Apart from the kills: a network that can be cut costs time of this process.
+    # Partitions use a separate cluster, because its proxies cost CPU time in this process.
     async with ProxiedCluster(folder / "proxied", OPTIONS) as proxied, callers(proxied):
         await availability(proxied, "leader cut off", leader_cut_off, found, scale.times)
     return found
@@ -300,7 +290,9 @@ async def measure(folder: Path, scale: Scale) -> Found:
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="bench tradeoffs", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="a minute, too short to judge by")
+    parser.add_argument(
+        "--quick", action="store_true", help="run for about a minute; record nothing"
+    )
     quick = parser.parse_args(arguments).quick
     with tempfile.TemporaryDirectory(prefix="mailraft-tradeoffs-") as folder:
         lines = list(report(asyncio.run(measure(Path(folder), QUICK if quick else Scale()))))

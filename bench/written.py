@@ -1,9 +1,8 @@
-"""What a store writes for each byte of mail, and what it takes of the disk once half is deleted.
+"""Measure a store's write amplification, and its disk usage after deleting half the messages.
 
-One node's store, without consensus or a network: mails of 2 to 75 KB that do not compress, as they
-are once they came in, appended, applied and flushed as a node does; then half of them are deleted.
-Compactions included, and the collecting of garbage that a node does each hour. Needs three times
-the largest size of disk in the temporary folder.
+Incompressible messages of 2 to 75 KB are appended, applied and flushed on one store, without
+consensus or network. The figures include compaction and the hourly garbage collection. The
+temporary directory needs three times the largest size.
 """
 
 from __future__ import annotations
@@ -38,14 +37,14 @@ GIB: Final = 1 << 30
 GROUPS: Final = 8
 MAILS_AN_ENTRY: Final = 16
 BODY_BYTES: Final = 2_000, 75_000
-ENTRIES_KEPT: Final = 500  # in the log of a group; the node's default is of this order
-COLLECT_EVERY_BYTES: Final = GIB // 4  # a busy hour
+ENTRIES_KEPT: Final = 500  # Log entries per group, which is close to a node's default.
+COLLECT_EVERY_BYTES: Final = GIB // 4  # This corresponds to a busy hour.
 SETTLE_DEADLINE_S: Final = 300.0
 FAMILY: Final = "body"
 
 
 class Row(NamedTuple):
-    """Of one size, in bytes."""
+    """The byte counts that were measured for one store size."""
 
     mail: int
     written: int
@@ -55,13 +54,13 @@ class Row(NamedTuple):
 
 
 def _written_bytes() -> int:
-    """What this process has passed to the file system."""
+    """Return the bytes that this process has passed to write system calls."""
     lines = Path("/proc/self/io").read_text("ascii").splitlines()
     return int(dict(line.split(": ") for line in lines)["wchar"])
 
 
 class _Mails:
-    """Writes mail into a store, in turn to each group."""
+    """Writes messages to the Raft groups of a store in rotation."""
 
     def __init__(self, store: Store) -> None:
         self._store, self._random = store, random.Random(7)
@@ -73,7 +72,7 @@ class _Mails:
             store.create_group(group, replica_id(1, 1), self._members)
 
     def add(self, size_bytes: int) -> None:
-        """Until there are so many bytes."""
+        """Add messages until their total size reaches `size_bytes`."""
         while self.bytes < size_bytes:
             for group in self._last:
                 bodies = tuple(self._bodies())
@@ -84,7 +83,7 @@ class _Mails:
             self._store.flush()
 
     def delete_half(self) -> None:
-        """Each mail with even chances."""
+        """Delete each message with a probability of one half."""
         for group, last in list(self._last.items()):
             for index in range(BIRTH_INDEX + 1, last + 1):
                 gone = [at for at in range(MAILS_AN_ENTRY) if self._random.random() < 0.5]
@@ -112,12 +111,12 @@ class _Mails:
 
 
 def _settle(store: Store) -> None:
-    """Until RocksDB has nothing to do."""
+    """Wait until RocksDB has no running or pending compactions."""
     names = ("rocksdb.num-running-compactions", "rocksdb.compaction-pending")
     deadline_s = time.monotonic() + SETTLE_DEADLINE_S
     while any(any(each.values()) for each in store.figures(names).values()):  # tidy: plain dicts
         if time.monotonic() > deadline_s:
-            raise TimeoutError("RocksDB does not come to rest")
+            raise TimeoutError("RocksDB did not finish compacting in time")
         time.sleep(0.1)
 
 
@@ -127,7 +126,7 @@ def _collect(store: Store) -> None:
 
 
 def _measure(folder: Path, sizes: Sequence[int]) -> Iterator[Row]:
-    """One store for each size, so that half of it can be deleted."""
+    """Measure each size on a new store, because the measurement deletes messages."""
     for size in sizes:
         with tempfile.TemporaryDirectory(dir=folder) as name:
             store = Store.open(Path(name) / "node", cluster_id="bench", node=1)
@@ -155,8 +154,8 @@ def _fill(store: Store, size: int) -> Row:
 def main(options: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench written", description=__doc__)
     parser.add_argument("--gib", type=float, nargs="+", default=[1, 5, 20], help="sizes to measure")
-    parser.add_argument("--folder", type=Path, help="where the stores are made")
-    parser.add_argument("--quick", action="store_true", help="64 MiB, and write no figures")
+    parser.add_argument("--folder", type=Path, help="directory for the stores")
+    parser.add_argument("--quick", action="store_true", help="use 64 MiB and record nothing")
     chosen = parser.parse_args(options)
     sizes = [MIB * 64] if chosen.quick else [int(each * GIB) for each in chosen.gib]
     rows = []

@@ -1,1 +1,1 @@
-"""IMAP at a gateway: beside Dovecot, with a million messages, with many idle connections."""
+"""Benchmarks of the IMAP gateway."""

@@ -1,4 +1,4 @@
-"""What a person waits for in a mailbox of 10,000, here and at Dovecot, in turns."""
+"""Compares IMAP command latency with Dovecot's in a mailbox of 10,000 messages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ WORDS = ("meeting", "patch", "invoice", "question", "release", "offer", "python"
 
 
 class Reader:
-    """Two connections to one server. Each method is a row: given the round, milliseconds."""
+    """Times IMAP commands on one server, using two connections.
+
+    Each measuring method takes the round number and returns milliseconds.
+    """
 
     def __init__(self, address: str, messages: int) -> None:
         self._messages, self._mails = messages, mails.Mails(mails.load(), 1)
@@ -99,7 +102,7 @@ def _rows(readers: Sequence[Reader]) -> list[Sequence[str]]:
     for reader in readers:
         reader.warm_up()
     took_ms: dict[str, list[list[float]]] = {name: [] for name in ROWS}
-    for number in range(ROUNDS):  # so each read meets a mailbox that has changed
+    for number in range(ROUNDS):  # Each round changes the mailbox, so no read finds it unchanged.
         for name, row in ROWS.items():
             took_ms[name].append([row(reader, number) for reader in readers])
     rows: list[Sequence[str]] = []
@@ -113,7 +116,7 @@ def _rows(readers: Sequence[Reader]) -> list[Sequence[str]]:
 async def _table(messages: int) -> list[str]:
     dovecot = DovecotServer()
     if missing := dovecot.missing():
-        raise SystemExit(f"this needs {missing}")
+        raise SystemExit(f"this benchmark requires {missing}")
     with tempfile.TemporaryDirectory(prefix="mailraft-dovecot-") as folder:
         await asyncio.to_thread(Path(folder).chmod, 0o711)
         try:

@@ -1,4 +1,4 @@
-"""What 5,000 connections cost that wait in IDLE, each with TLS and an account of its own."""
+"""Measures the cost of 5,000 connections in IDLE, each with TLS and its own account."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from bench.imap import measure
 from bench.imap.program import PASSWORD, Program
 
 CONNECTIONS, AT_ONCE, WOKEN = 5_000, 50, 50
-QUIET_S = 120.0  # in which each is told once that the gateway is still there
+QUIET_S = 120.0  # This covers one keepalive response per connection.
 
 
 async def _table(connections: int) -> list[str]:
@@ -67,7 +67,9 @@ async def _table(connections: int) -> list[str]:
         cluster.kill(await cluster.leader_of(cluster.map.shards[0].id) or 1)
         worst_s = max(await told_ms()) / 1000
     heads = ["in IDLE", "gateway, MiB", "% of a core", "3 nodes, MiB", "% of a core"]
-    told = f"A new mail is told after {usual_ms:.0f} ms; just after a node was killed, within"
+    told = (
+        f"New messages are announced after {usual_ms:.0f} ms, and just after a node failure within"
+    )
     return [*figures.table(heads, rows), "", f"{told} {worst_s:.1f} s."]
 
 

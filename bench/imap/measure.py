@@ -1,4 +1,4 @@
-"""What the measurements of IMAP share."""
+"""Helpers that the IMAP benchmarks share."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Measure = Callable[[int], Coroutine[None, None, list[str]]]
 
 
 async def restart_gateway(cluster: LocalCluster) -> None:
-    """So that it remembers no mailbox."""
+    """Restart the gateway to empty its caches."""
     gateway = cluster.children()[-1]
     gateway.kill()
     cluster.start_again(gateway)
@@ -21,9 +21,9 @@ async def restart_gateway(cluster: LocalCluster) -> None:
 
 
 def run(name: str, measure: Measure, size: int, arguments: Sequence[str]) -> int:
-    """Prints its table, and writes it into the page of figures unless it was a quick one."""
+    """Run a benchmark and print its table. Unless --quick is given, update docs/figures.md."""
     parser = argparse.ArgumentParser(prog=f"bench {name}")
-    parser.add_argument("--quick", action="store_true", help="a twentieth of it")
+    parser.add_argument("--quick", action="store_true", help="use a twentieth of the size")
     quick = parser.parse_args(arguments).quick
     lines = [figures.source(f"make {name}"), ""]
     lines += asyncio.run(measure(size // 20 if quick else size))

@@ -1,4 +1,4 @@
-"""How long a mailbox of a million messages takes to open and to show its newest. One node."""
+"""Times SELECT and a FETCH of the newest messages in a mailbox of a million, on one node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mailraft.v1 import common_pb2
 from mailraft.wire import passwords
 
 MESSAGES = 1_000_000
-APPENDED, COPIED = 250, 1_000  # at once
+APPENDED, COPIED = 250, 1_000  # messages per call
 ACCOUNT = "alice"
 
 

@@ -1,4 +1,4 @@
-"""A mail program that parses nothing, so that what is timed is the server."""
+"""A minimal IMAP client that parses nothing, so that timings reflect only the server."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def _tail(data: bytes | bytearray) -> bytes:
 
 
 class Program:
-    """One connection. It uses STARTTLS if `tls` is given, and logs in if `account` is not empty."""
+    """An IMAP connection that uses STARTTLS if `tls` is given, and logs in to any `account`."""
 
     def __init__(self, address: str, account: str, tls: ssl.SSLContext | None = None) -> None:
         host, port = split_address(address)
@@ -37,7 +37,7 @@ class Program:
         self._socket.sendall(b"%b %b%b\r\n" % (_TAG, command.encode(), behind))
 
     def until(self, words: bytes) -> bytes:
-        """All that comes, up to the end of a line with these words."""
+        """Read until the data ends with a complete line and its tail contains `words`."""
         found = bytearray()
         while not (found.endswith(b"\r\n") and words in _tail(found)):
             some = self._socket.recv(1 << 16)
@@ -47,7 +47,7 @@ class Program:
         return bytes(found)
 
     def answer(self) -> bytes:
-        """Raises ValueError unless it is OK."""
+        """Read up to the tagged response, and raise ValueError unless its status is OK."""
         found = self.until(_TAG + b" ")
         if _TAG + b" OK" not in _tail(found):
             raise ValueError(found[-200:])

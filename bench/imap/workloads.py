@@ -203,7 +203,7 @@ def mailboxes(session: Session, count: int) -> Iterator[Step]:
 
 
 def command_bytes(session: Session, size_bytes: int) -> Iterator[Step]:
-    """Send commands of about `size_bytes`. Refusing one with NO or BAD is a valid answer."""
+    """Send commands of about `size_bytes`. Rejecting one with NO or BAD is acceptable."""
 
     def join(pattern: str, separator: str = " ", item_bytes: int = 0) -> str:
         count = size_bytes // (item_bytes or len(pattern.format(10_000) + separator))

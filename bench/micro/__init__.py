@@ -1,1 +1,1 @@
-"""Microbenchmarks: what each layer of a delivery costs (python -m bench.micro)."""
+"""Microbenchmarks of each layer of a delivery (`make bench NAME=micro`)."""

@@ -1,4 +1,4 @@
-"""Layers of a node: what is prepared, proposed, ordered, applied, written."""
+"""Microbenchmarks of a node's layers: preparation, handler, consensus, apply and storage."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _START_MS = time.time_ns() // 1_000_000
 
 
 class Prepare:
-    """Bytes on their way in: opened, hashed, their header read."""
+    """Measures decompressing and hashing incoming messages and parsing their headers."""
 
     def __init__(self) -> None:
         self._requests = requests()
@@ -52,8 +52,8 @@ class Prepare:
 
 
 class Handler:
-    """DeliverMessages at a node whose shard answers at once: without preparing the bytes (that is
-    a layer of its own), with everything else that a service does.
+    """Measures the DeliverMessages handler with a trivial message and a shard that commits at
+    once.
     """
 
     def __init__(self) -> None:
@@ -72,7 +72,7 @@ class Handler:
 
 
 class _Shards:
-    """Stands where services.base.Node stands, and where its replica does."""
+    """A fake that stands in for both the node and its replica in the request handlers."""
 
     node_name, group, replica, epoch = "n1", GROUP, replica_id(1, 1), 1
     leadership = Leadership(replica, 1, leading=True)
@@ -96,10 +96,10 @@ class _Shards:
         return _START_MS
 
     def admit(self, *_: object) -> None:
-        """There is room."""
+        """Admit every request."""
 
     def settle(self, command: object) -> None:
-        """It says what it needs to."""
+        """Leave the command unchanged."""
 
     async def propose_all(self, asked: Sequence[Proposal], *, deadline_s: float) -> list[Committed]:
         assert deadline_s
@@ -107,7 +107,7 @@ class _Shards:
 
 
 async def proposals() -> list[list[Proposal]]:
-    """Commands as handlers propose them, BATCH at a time."""
+    """Return batches of BATCH delivery proposals, as the handlers would build them."""
     made = []
     for encoded in itertools.islice(requests(), 8):
         request = delivery_pb2.DeliverMessagesRequest.FromString(encoded)
@@ -128,7 +128,7 @@ async def proposals() -> list[list[Proposal]]:
 
 
 class Apply:
-    """The state machine alone, on a store: from an entry to its effects."""
+    """Measures how the state machine computes the effects of a log entry."""
 
     def __init__(self, store: Store, batches: Sequence[Sequence[Proposal]]) -> None:
         self._store, self._machine = store, MailStateMachine()
@@ -158,7 +158,7 @@ class Apply:
 
 
 class Engine:
-    """A log entry with its bodies and the effects of one, written and flushed."""
+    """Measures writing and flushing a log entry with its bodies, and writing its effects."""
 
     def __init__(self, store: Store, batches: Sequence[Sequence[Proposal]]) -> None:
         self._store = store
@@ -183,7 +183,7 @@ class Engine:
 
 
 def create_accounts() -> list[Proposal]:
-    """As commands."""
+    """Return the proposals that create the benchmark's accounts."""
     return [
         Proposal(
             command_pb2.Command(
@@ -201,7 +201,7 @@ def _last(store: Store) -> int:
 
 
 def new_store(folder: Path, node: int = 1) -> Store:
-    """With one newborn group of three."""
+    """Open a store that contains one new Raft group with three voters."""
     store = Store.open(folder / f"n{node}", cluster_id="bench", node=node)
     voters = tuple(replica_id(each, 1) for each in NODES)
     store.create_group(GROUP, replica_id(node, 1), Configuration(1, voters))
@@ -209,15 +209,15 @@ def new_store(folder: Path, node: int = 1) -> Store:
 
 
 class _Terms:
-    """Implements LogReader for a log that is not written: its old entries are asked for their term
-    alone, and all are of the term that the group is in.
+    """A LogReader for a log that is never written, which reports the current term for every
+    entry.
     """
 
     def __init__(self, host: Host) -> None:
         self._host = host
 
     def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
-        raise AssertionError(f"nobody lacks {first} to {last}")
+        raise AssertionError(f"unexpected read of log entries {first} to {last}")
 
     def term(self, index: int) -> int | None:
         found = self._host.status(GROUP)
@@ -225,9 +225,7 @@ class _Terms:
 
 
 class Consensus:
-    """Three hosts in one process, without disks: an entry proposed, sent as bytes, acknowledged and
-    committed.
-    """
+    """Measures replicating and committing an entry among three in-process hosts without disks."""
 
     def __init__(self, folder: Path, batches: Sequence[Sequence[Proposal]]) -> None:
         machine = MailStateMachine()
@@ -255,10 +253,10 @@ class Consensus:
         )
         while self.leader not in self._turn():
             self._now_s += 0.001
-        return BATCH  # the followers hear of it with the next one
+        return BATCH  # The followers learn of the commit with the next entry.
 
     def _turn(self) -> set[int]:
-        """One of each host; who has committed a command in it."""
+        """Step each host once, and return the nodes that committed a command."""
         found: set[int] = set()
         for node in NODES:
             inbox, self._inboxes[node] = self._inboxes[node], []

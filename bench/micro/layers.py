@@ -1,7 +1,7 @@
-"""The layers that a delivery passes, each alone: made ready once, then run again and again.
+"""Sets up each layer of a delivery so that it can be measured in isolation.
 
-What lies below a layer is cut off by something that answers at once. So the sum of all layers is
-about what a delivery costs the machine, and a layer that gets slower says so by its name.
+The layers below each one are replaced by fakes that respond immediately. The sum of all layers
+approximates the cost of a delivery, and a regression points to its layer.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from mailraft.node.native.library import core
 
 
 class Layer(Protocol):
-    """One layer. `run` does a part of its work and answers how many deliveries that were."""
+    """A measurable layer, whose `run` does some work and returns the number of deliveries."""
 
     async def run(self) -> int: ...
 
@@ -40,7 +40,7 @@ def _core_off() -> Iterator[None]:
 
 
 class _InPython:
-    """A layer as it runs where no compiler was."""
+    """Runs a layer with the native core disabled."""
 
     def __init__(self, make: Callable[[], Layer]) -> None:
         with _core_off():
@@ -53,7 +53,7 @@ class _InPython:
 
 @asynccontextmanager
 async def layers() -> AsyncIterator[dict[str, Layer]]:
-    """All of them, by name, in the order in which a delivery passes them."""
+    """Yield all layers by name, in the order in which a delivery passes through them."""
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mailraft-micro-")))
         batches = await proposals()

@@ -1,4 +1,4 @@
-"""Layers outside of a node: client, router, RPC. Nodes answer at once."""
+"""Microbenchmarks of the client, router and RPC layers, with nodes that respond at once."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ NODES = (1, 2, 3)
 
 
 class _Answering:
-    """Stands where a Node of the pool stands."""
+    """A fake node connection that responds immediately."""
 
     address = "127.0.0.1:1"
     calls_in_flight = streams = 0
@@ -41,11 +41,11 @@ class _Answering:
         return answered(request)
 
     async def close(self, grace_s: float | None = None) -> None:
-        """Nothing is open."""
+        """Do nothing, because the fake has no connection."""
 
 
 def answered(request: delivery_pb2.DeliverMessagesRequest) -> delivery_pb2.DeliverMessagesResponse:
-    """As a node would: each recipient has its mail."""
+    """Build a response that reports success for every recipient."""
     response = delivery_pb2.DeliverMessagesResponse()
     for number, delivery in enumerate(request.deliveries):
         results = response.results.add().recipients
@@ -61,7 +61,7 @@ def answered(request: delivery_pb2.DeliverMessagesRequest) -> delivery_pb2.Deliv
 
 
 def cluster_map() -> cluster_pb2.ClusterMap:
-    """Of three nodes and one shard."""
+    """Return a cluster map with three nodes and one shard."""
     nodes = [
         cluster_pb2.Node(id=each, name=f"n{each}", address=f"127.0.0.1:{each}", weight_milli=1000)
         for each in NODES
@@ -77,7 +77,7 @@ def _cut_off(dispatcher: Dispatcher) -> Dispatcher:
 
 
 class Client:
-    """AsyncClient.deliver of many tasks: compressed, coalesced, dispatched, answered."""
+    """Measures concurrent AsyncClient.deliver calls, including compression and batching."""
 
     def __init__(self) -> None:
         self._mails = mails()
@@ -93,7 +93,7 @@ class Client:
 
 
 class RouterHop:
-    """A call with many deliveries, taken apart by shard and put into lanes."""
+    """Measures how the router splits a delivery request by shard and batches its items."""
 
     def __init__(self) -> None:
         self._requests = requests()
@@ -119,7 +119,7 @@ class _Details:
 
 
 class _Context:
-    """What handlers ask of grpc.aio's."""
+    """A fake of the parts of grpc.aio.ServicerContext that the handlers use."""
 
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
         return ()
@@ -132,8 +132,8 @@ class _Context:
 
 
 class Rpc:
-    """A grpc.aio call on loopback, as servers receive it, of a handler that answers at once; both
-    ends in this process.
+    """Measures a loopback gRPC call through the server interceptor, with both ends in one
+    process.
     """
 
     def __init__(self, port: int, size: int) -> None:
@@ -155,7 +155,7 @@ class Rpc:
 
 @asynccontextmanager
 async def rpc(size: int) -> AsyncIterator[Rpc]:
-    """A server, and the layer that calls it."""
+    """Start a gRPC server, and yield a layer that sends it `size` deliveries per call."""
 
     async def deliver(
         request: delivery_pb2.DeliverMessagesRequest, _: object

@@ -1,6 +1,8 @@
-"""The work that every layer is measured against: what a mail store does all day, and none of ours.
+"""The fixed reference workload against which every layer is measured.
 
-Never change it: the recorded ratios are against this very function.
+It uses no mailraft code.
+
+Never change it, because the recorded costs are relative to this exact function.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ _BYTES = b"Received: from mail.example.org by mx.example.org; Tue, 24 Nov 2026\r
 
 
 def reference() -> int:
-    """Messages, dictionaries, keys, hashes and compression, in about a millisecond."""
+    """Run about a millisecond of protobuf, dictionary, hashing and compression work."""
     rows: dict[bytes, bytes] = {}
     for number in range(ROUNDS):
         record = struct_pb2.Struct()

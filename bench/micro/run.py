@@ -1,9 +1,9 @@
-"""What each layer of a delivery costs (make micro), and if one has become dearer (bench-check).
+"""Measure the CPU cost of each layer of a delivery, and optionally check for regressions.
 
-Costs are processor time of all threads, so that a busy machine changes little, in thousandths of
-a fixed piece of work (reference.py) that is measured in turn with each layer. The best of many
-short rounds counts, of layer and reference alike. A delivery in bulk pays the client's line once,
-the leader's (prepare, handler) once, and `apply` and `engine` on every replica.
+Costs are CPU time of all threads, so machine load has little effect. They are given in thousandths
+of a reference workload that is measured alternately with each layer, and the best of many short
+rounds counts. A delivery pays for the client, prepare and handler layers once, and for apply and
+engine on every replica.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from mailraft.node.native.library import core
 RECORDED = Path(__file__).with_name("recorded.json")
 ROUNDS = 12
 ROUND_S = 0.05
-# A layer has regressed when it costs so many times what was recorded. Runs of the same code
-# differed by 0.85 to 1.25, on two processors that twenty other processes wanted.
+# A layer has regressed if its cost exceeds the recorded cost by this factor, which is above the
+# noise of a loaded machine.
 REGRESSED = 1.5
 
 
 async def measure(found: dict[str, Layer]) -> dict[str, float]:
-    """Of each layer, its cost a delivery in thousandths of the reference's."""
+    """Return each layer's cost per delivery, in thousandths of the reference workload."""
     units: dict[str, float] = {}
     for name, layer in found.items():
         for _ in range(3):
@@ -47,7 +47,7 @@ async def _reference() -> int:
 
 
 async def _round(run: Callable[[], Awaitable[int]]) -> float:
-    """Processor seconds for one thing."""
+    """Repeat `run` for one round, and return the CPU seconds per unit."""
     done, began_s = 0, time.process_time()
     while time.process_time() - began_s < ROUND_S:
         done += await run()
@@ -55,7 +55,7 @@ async def _round(run: Callable[[], Awaitable[int]]) -> float:
 
 
 def regressions(recorded: dict[str, float], measured: dict[str, float]) -> list[str]:
-    """What is worth failing for. A layer that only one of both has is told, too."""
+    """Describe each layer that has regressed, or that is missing from either mapping."""
     found = [f"{name}: recorded, not measured" for name in recorded.keys() - measured.keys()]
     found += [f"{name}: measured, not recorded" for name in measured.keys() - recorded.keys()]
     for name in sorted(recorded.keys() & measured.keys()):
@@ -66,7 +66,7 @@ def regressions(recorded: dict[str, float], measured: dict[str, float]) -> list[
 
 
 def table(measured: dict[str, float], recorded: dict[str, float]) -> str:
-    """One line a layer."""
+    """Format the measured and recorded costs with one line per layer."""
     lines = [f"{'layer':22} {'cost':>7} {'recorded':>9} {'ratio':>6}   (1000 = the reference)"]
     for name, cost in measured.items():
         before = recorded.get(name)
@@ -76,7 +76,7 @@ def table(measured: dict[str, float], recorded: dict[str, float]) -> str:
 
 
 def recorded_costs() -> dict[str, float]:
-    """Of the layers that can be measured here."""
+    """Return the recorded costs of the layers that this installation can measure."""
     missing = NATIVE_LAYERS if core.why_not else ()
     costs = json.loads(RECORDED.read_text())
     return {name: cost for name, cost in costs.items() if name not in missing}
@@ -88,12 +88,10 @@ async def _measured() -> dict[str, float]:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """1 with --check if a layer has become dearer."""
+    """Run the microbenchmarks. With --check, return 1 if a layer has regressed."""
     parser = argparse.ArgumentParser(prog="bench micro", description=__doc__)
     parser.add_argument("--check", action="store_true", help="exit with 1 on a regression")
-    parser.add_argument(
-        "--record", action="store_true", help="write bench/micro/recorded.json anew"
-    )
+    parser.add_argument("--record", action="store_true", help="rewrite bench/micro/recorded.json")
     options = parser.parse_args(arguments)
     if core.why_not:
         if options.record:

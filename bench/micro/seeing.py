@@ -1,8 +1,7 @@
-"""What seeing costs: everything that one delivery does for its trace and for metrics, in one loop.
+"""Microbenchmarks of the tracing and metrics overhead of one delivery.
 
-Traces: off; on and not sampled; on, sampled and thrown away by the exporter. The steps are those of
-a client, a router, a leader and two followers together. Metrics: what an observed call costs its
-server, without gRPC, which takes about 300 µs on its own.
+Tracing is measured when disabled, unsampled and sampled, for a client, a router, a leader and two
+followers together. The metrics overhead is that of one server, excluding gRPC.
 """
 
 from __future__ import annotations
@@ -36,13 +35,13 @@ NO_FRAME = raft_pb2.ExchangeRequest()
 
 
 class Nowhere(SpanExporter):
-    """Takes spans and forgets them."""
+    """A span exporter that discards all spans."""
 
     def export(self, spans: object) -> SpanExportResult:
         return SpanExportResult.SUCCESS
 
     def shutdown(self) -> None:
-        """Nothing to do."""
+        """Do nothing, because the exporter holds no resources."""
 
 
 def one_delivery(
@@ -51,7 +50,7 @@ def one_delivery(
     leader: EntryTraces,
     others: list[EntryTraces],
 ) -> None:
-    """Every call into tracing and timing that a delivery makes on its way, and no other work."""
+    """Make all tracing and timing calls of one delivery, without its actual work."""
     for _ in ("client", "router"):
         with (
             tracing.span("deliver", parent=delivery.traceparent),
@@ -84,7 +83,7 @@ def one_delivery(
 
 
 class Traced:
-    """Deliveries, with traces off (no sampler) or on."""
+    """Measures the tracing overhead of deliveries. Tracing is disabled if `sampler` is None."""
 
     def __init__(self, sampler: Sampler | None) -> None:
         self._provider: TracerProvider | None = None
@@ -106,7 +105,7 @@ class Traced:
 
 
 class Observed:
-    """Calls that do nothing, as the interceptor of a server reports them."""
+    """Measures how the server interceptor records empty calls in metrics and the slow log."""
 
     def __init__(self) -> None:
         calls, slow = RpcMetrics(CollectorRegistry()), SlowLog(1_000, "handler")
@@ -123,7 +122,7 @@ class Observed:
 
 
 def layers() -> dict[str, Traced | Observed]:
-    """By name; their costs are part of those of other layers."""
+    """Return the observability layers by name. Their costs are included in other layers."""
     return {
         "traces off": Traced(None),
         "traces, not sampled": Traced(ALWAYS_OFF),

@@ -1,4 +1,4 @@
-"""What the layers work on: mails that are made up, and calls with them. Always the same."""
+"""Deterministic synthetic messages and requests for the microbenchmarks."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from mailraft.client.ids import request_ids
 from mailraft.v1 import delivery_pb2
 from mailraft.wire import bodies
 
-BATCH = 64  # deliveries a call and an entry
+BATCH = 64  # deliveries per call and per log entry
 ACCOUNTS = 64
 _PACKING = Packing(compress=True, dictionary=bodies.MAIL_DICTIONARY)
 
 
 def mails() -> Iterator[bytes]:
-    """Made up, always the same: 40 of 1 to 7 KiB, with the header fields that most mail has."""
+    """Cycle through 40 synthetic messages of 1 to 7 KiB with typical header fields."""
     chance = Random(8)
     words = [f"{chance.choice(_SYLLABLES)}{chance.choice(_SYLLABLES)}" for _ in range(2_000)]
     made = []
@@ -73,7 +73,7 @@ def account(number: int) -> str:
 
 
 def requests(size: int = BATCH) -> Iterator[bytes]:
-    """DeliverMessages calls as they lie on the wire; made before, used again and again."""
+    """Cycle through prebuilt, serialized DeliverMessages requests of `size` deliveries."""
     raws = mails()
     made = []
     for _ in range(8):

@@ -1,1 +1,1 @@
-"""A scripted day of operations on a local cluster under load: `make rehearse`."""
+"""A scripted day of operations on a local cluster under load (`make bench NAME=rehearse`)."""

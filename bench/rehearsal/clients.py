@@ -1,7 +1,7 @@
-"""Clients of the rehearsal: a steady load, each call recorded, everything read back.
+"""The rehearsal's clients, which generate a steady load and verify all data at the end.
 
-Calls are due at fixed times. A client that is kept waiting is late with its next ones, and how late
-counts: a latency is from when the call was due, so that an outage is not hidden by who waits in it.
+Calls are scheduled at fixed times, and latency is measured from the scheduled time. This avoids
+coordinated omission, in which blocked clients hide an outage.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.wire import errors, tokens
 
 ACCOUNTS = 16
-WORKERS = 32  # two an account, so that each account sees writes of another
-# By client: straight to the leaders, or through the router, whose restart they have to outlive.
+WORKERS = 32  # Two per account, so that each worker sees another's writes.
+# Whether each client connects directly. The others must survive a restart of the router.
 DIRECT = (True, True, False)
-PERIOD_S = 0.6  # of each worker: 53 calls a second, far below what two cores serve
+PERIOD_S = 0.6  # Per worker. The total of 53 calls per second is far below capacity.
 CALL_DEADLINE_S = 10.0
 REACH_DEADLINE_S = 60.0
 FINAL_DEADLINE_S = 60.0
@@ -37,14 +37,14 @@ FINAL_CONCURRENCY = 16
 PAGE, WHOLE_PAGE = 8, 500
 BODY_BYTES, LARGE_BODY_BYTES, LARGE_EVERY = 1_024, 16_384, 8
 KEYWORD = "$rehearsed"
-# A delivered message is known by its received time: delivery n at EPOCH + n milliseconds.
+# Delivery n has the internal date EPOCH + n milliseconds, which identifies its message.
 EPOCH = datetime(2001, 1, 1, tzinfo=UTC)
 EPOCH_MS = int(EPOCH.timestamp() * 1000)
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """error: of a call that failed after all its retries; empty: it was answered well."""
+    """One recorded client call. `error` is empty unless it failed after all retries."""
 
     kind: str
     account: str
@@ -66,7 +66,7 @@ class Call:
 
 @dataclass(slots=True)
 class Verdict:
-    """Everything that was acknowledged, against what is there at the end."""
+    """The result of comparing the acknowledged writes with the final state."""
 
     messages: int = 0
     lost: int = 0
@@ -75,7 +75,7 @@ class Verdict:
 
 
 class Clients:
-    """async with Clients(cluster, seed=1) as clients: what happens to it; then `verdict`."""
+    """An async context manager that generates the rehearsal's load and records every call."""
 
     def __init__(self, cluster: LocalCluster, *, seed: int) -> None:
         self.calls: list[Call] = []
@@ -87,10 +87,10 @@ class Clients:
         self._clients: list[AsyncClient] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = False
-        self._due_s = [0.0] * WORKERS  # by worker: its call that runs, or comes next
-        # By worker: what it delivered. Only it changes the keyword of these messages.
+        self._due_s = [0.0] * WORKERS  # The scheduled time of each worker's current or next call.
+        # Each worker's deliveries. Only that worker changes the keyword of these messages.
         self._delivered: list[list[Operation]] = [[] for _ in range(WORKERS)]
-        # By account and message; None: an answer never came.
+        # The keyword state by account and message. None means that the outcome is unknown.
         self._flagged: dict[tuple[str, str], bool | None] = {}
 
     async def __aenter__(self) -> Self:
@@ -122,7 +122,7 @@ class Clients:
             await client.close()
 
     async def fill(self, messages: int) -> None:
-        """Deliver so many a worker, as fast as it goes, for there to be something to move."""
+        """Deliver `messages` messages per worker at full speed, so that there is data to move."""
 
         async def one(worker: int) -> None:
             for _ in range(messages):
@@ -138,11 +138,11 @@ class Clients:
         ]
 
     def bytes_in(self, shard: int) -> int:
-        """Of the mail that was delivered to a shard so far, before compression."""
+        """Return the uncompressed bytes that have been delivered to a shard."""
         return self._bytes[shard]
 
     async def reached(self, due_s: float) -> None:
-        """Wait until every call that was due by then has ended; raise what was not expected."""
+        """Wait for all calls scheduled up to `due_s`, and raise any unexpected worker error."""
         async with asyncio.timeout(REACH_DEADLINE_S):
             while min(self._due_s) <= due_s:
                 for task in self._tasks:
@@ -151,12 +151,14 @@ class Clients:
                 await asyncio.sleep(0.1)
 
     async def stop(self) -> None:
-        """Begin nothing more, wait for what runs."""
+        """Stop the load, and wait for the calls in flight."""
         self._stopping = True
         await asyncio.gather(*self._tasks)
 
     async def verdict(self) -> Verdict:
-        """Read all messages, all bodies and all keywords back, linearizably, and compare."""
+        """Read all messages, bodies and keywords linearizably, and compare them with the
+        history.
+        """
         found, final = Verdict(), dict[str, list[Stored]]()
         for account in self._accounts:
             final[account] = []
@@ -171,7 +173,7 @@ class Clients:
                 final[account].append(Stored(number, *place))
                 flagged = self._flagged.get((account, message.id), False)
                 if flagged is not None and flagged != (KEYWORD in message.keywords):
-                    found.wrong.append(f"{message.id} of {account} should say {KEYWORD}: {flagged}")
+                    found.wrong.append(f"{message.id} of {account}: expected {KEYWORD} = {flagged}")
         found.messages = sum(map(len, final.values()))
         for violation in check(self._history, final):
             found.lost += violation.what is Broken.LOST
@@ -185,7 +187,7 @@ class Clients:
         wrong: list[str] = []
 
         async def compare(operations: Iterable[Operation]) -> None:
-            for each in operations:  # one iterator, shared
+            for each in operations:  # All tasks share one iterator.
                 body = await self._clients[0].fetch_body(
                     each.account,
                     each.message_id,
@@ -193,15 +195,16 @@ class Clients:
                     deadline_s=FINAL_DEADLINE_S,
                 )
                 if body != raw_of(each.number):
-                    wrong.append(f"{each.message_id} of {each.account} has other bytes")
+                    wrong.append(f"{each.message_id} of {each.account} has different content")
 
         await asyncio.gather(*(compare(delivered) for _ in range(FINAL_CONCURRENCY)))
         return wrong
 
-    # ---- one worker ------------------------------------------------------------------------------
-
     async def _work(self, worker: int) -> None:
-        """Every second call delivers, so that a writer is never silent by chance."""
+        """Run one worker.
+
+        Every second call is a delivery, so that write outages are always seen.
+        """
         chance = Random(self._seed * 1_000 + worker)
         due_s = time.monotonic() + chance.random() * PERIOD_S
         for turn in itertools.count():
@@ -260,7 +263,7 @@ class Clients:
         _seen(operation, page.state)
 
     async def _fetch(self, worker: int, chance: Random) -> None:
-        """Something that was acknowledged in this session, as often as not the newest."""
+        """Fetch one of the worker's acknowledged messages, choosing the newest half of the time."""
         delivered, linearizable = self._delivered[worker], chance.random() < 0.5
         wanted = delivered[-1] if chance.random() < 0.5 else chance.choice(delivered)
         operation = self._begin(worker, Kind.FETCH, linearizable=linearizable)
@@ -276,7 +279,7 @@ class Clients:
         operation.end_s = time.monotonic()
 
     async def _flag(self, worker: int, chance: Random) -> None:
-        """Set the keyword of a message, or take it away again."""
+        """Toggle the keyword of one of the worker's messages."""
         wanted = chance.choice(self._delivered[worker])
         name = wanted.account, wanted.message_id
         is_set = not self._flagged.get(name, False)
@@ -291,7 +294,7 @@ class Clients:
 
 
 def raw_of(number: int) -> bytes:
-    """What delivery `number` delivers."""
+    """Return the deterministic message of delivery `number`."""
     size_bytes = BODY_BYTES if number % LARGE_EVERY else LARGE_BODY_BYTES
     text = Random(number).randbytes(size_bytes // 2).hex()
     return f"Subject: {number}\r\n\r\n{text}".encode()

@@ -1,10 +1,10 @@
-"""The steps of the day, and what clients saw of each: make rehearse (28 minutes).
+"""Rehearse a day of cluster operations under load (28 minutes).
 
-Three nodes and a router, all real processes. Two nodes join; one is drained, then decommissioned;
-one is killed for good and replaced; all move into zones; every process is restarted. Clients
-deliver, list, fetch and change keywords at a steady rate meanwhile (clients.py). After
-each step: what they saw against the calm before it, and whether every replica is where the map
-says. At the end everything is read back. Exit status 1: a promise was broken.
+The cluster starts with three nodes and a router. Two nodes join, one is drained and decommissioned,
+and one is killed and replaced. Then all nodes move into zones, and every process is restarted.
+After each step, client latency is compared with the preceding quiet period, and the replicas are
+checked against the cluster map. All data is verified at the end. The exit status is 1 if a
+guarantee was violated.
 """
 
 from __future__ import annotations
@@ -33,18 +33,20 @@ from mailraft.wire import errors
 LIMIT_S = 28 * 60.0
 JOB_DEADLINE_S = 240.0
 SETTLE_DEADLINE_S = 60.0
-# A process that has left, or was asked to stop, ends within this.
+# A process must exit within this time after its removal or SIGTERM.
 ENDS_DEADLINE_S = 20.0
 HOLD_S = 5.0  # how long a drained node stays drained
 JOIN_TOLERANCE = 0.05
 TOLD_MAX = 10
-SLOW_S = 1.0  # a call above it is told of
+SLOW_S = 1.0  # Slower calls are reported.
 
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """fill: messages a worker before it begins. zones: of the nodes that replace all others; none:
-    they stay.
+    """The size of a rehearsal.
+
+    `fill` is the initial number of messages per worker. `zones` lists the zones of the replacement
+    nodes; if it is empty, the nodes are not moved into zones.
     """
 
     shards: int
@@ -59,7 +61,7 @@ QUICK = Scale(shards=4, fill=20, calm_s=4.0, zones=())
 
 @dataclass(slots=True)
 class Row:
-    """One step as clients saw it. Latencies in seconds, of the calm before and of the step."""
+    """The client calls before and during one step, and the cluster's state after it."""
 
     name: str
     planned: bool = True
@@ -101,7 +103,7 @@ class Row:
 
 
 class Rehearsal:
-    """Runs the steps; `broken` has each promise that was not kept."""
+    """Runs the steps of the rehearsal and collects the violated guarantees."""
 
     def __init__(
         self,
@@ -118,7 +120,7 @@ class Rehearsal:
         self._scale, self._say = scale, say
 
     async def run(self) -> None:
-        """The whole day, in its order."""
+        """Run all steps in order."""
         async with self._step("baseline"):
             await asyncio.sleep(self._scale.calm_s)
         for _ in range(2):
@@ -134,7 +136,7 @@ class Rehearsal:
             await self._cluster.wait_ready()
 
     async def judge(self) -> None:
-        """Stop the load, read everything back, compare the replicas."""
+        """Stop the load, verify all data, and compare the replicas."""
         await self._clients.stop()
         verdict = await self._clients.verdict()
         self._say(
@@ -154,10 +156,8 @@ class Rehearsal:
         alarms = [each.message for each in (await self._operator.status()).alarms]
         self._break("alarm: ", alarms)
 
-    # ---- steps -----------------------------------------------------------------------------------
-
     async def _join(self) -> None:
-        """One node more: it takes its share, and nothing else moves."""
+        """Add a node, and check that no more than its share of the replicas moves."""
         name = f"add n{_next_number(self._cluster)}"
         async with self._step(name) as row:
             joined = await self._grow()
@@ -176,7 +176,7 @@ class Rehearsal:
                 self._break(f"{name}: ", row.notes)
 
     async def _drain(self, node: int) -> None:
-        """It leads nothing until it is undrained."""
+        """Drain a node, check that it leads no shard, and undrain it."""
         async with self._step(f"drain n{node}, undrain it") as row:
             began_s = time.monotonic()
             await self._succeeded(await self._operator.drain(node))
@@ -191,23 +191,23 @@ class Rehearsal:
     async def _decommission(self, node: int) -> None:
         async with self._step(f"decommission n{node}") as row:
             await self._leave(node)
-            row.notes.append(f"n{node} ended by itself, without a replica on its disk")
+            row.notes.append(f"n{node} exited and has no replica on its disk")
 
     async def _leave(self, node: int) -> None:
-        """All replicas off it; then its process ends by itself, and its folder holds none."""
+        """Decommission a node, and check that it exits and keeps no replica on disk."""
         await self._succeeded(await self._operator.decommission(node))
         await self._ended(node)
         left = self._watcher.on_disk(node)
         self._break(f"n{node} was removed and has on its disk ", map(str, left))
 
     async def _ended(self, node: int) -> None:
-        """Wait until a process ends in good order, by itself or as it was asked."""
+        """Wait for a node's process to exit, and record a violation unless it exits cleanly."""
         in_time = await self._cluster.stopped(node, ENDS_DEADLINE_S)
         if not in_time or any(each.name == f"n{node}" for each in self._cluster.ended()):
-            self._break(f"n{node} ", ["did not end in good order" if in_time else "did not end"])
+            self._break(f"n{node} ", ["did not exit cleanly" if in_time else "did not exit"])
 
     async def _replace_killed(self) -> None:
-        """SIGKILL of the node where the controller runs; it is struck out, and another joins."""
+        """Kill the node that runs the controller, remove it, and add a replacement."""
         number = await self._watcher.meta_leader()
         async with self._step(f"kill n{number} for good, remove it", planned=False) as row:
             began_s = time.monotonic()
@@ -220,7 +220,7 @@ class Rehearsal:
             await self._succeeded((await self._operator.rebalance()).job)
 
     async def _removed(self, number: int) -> None:
-        """Strike out a node that is lost, as soon as it counts as silent; wait until it is done."""
+        """Remove a dead node as soon as it counts as unreachable, and wait for the job."""
         until_s = time.monotonic() + JOB_DEADLINE_S
         while True:
             try:
@@ -236,7 +236,7 @@ class Rehearsal:
         await self._succeeded(job)
 
     async def _move_into_zones(self) -> None:
-        """A node's zone is set when it is admitted: each node is swapped for one with a label."""
+        """Replace each node with one that has a zone, because a zone is fixed at admission."""
         old = sorted(each.id for each in present(await self._operator.newest_map()))
         for node, zone in itertools.zip_longest(old, self._scale.zones):
             if zone is None:
@@ -258,7 +258,7 @@ class Rehearsal:
             row.notes.append(f"every group has its replicas in {len(set(zones.values()))} zones")
 
     async def _restart_nodes(self) -> None:
-        """SIGTERM, and start again: one at a time, the next when every replica is there again."""
+        """Restart the nodes one at a time, waiting for full replication after each."""
         async with self._step("rolling restart of all nodes") as row:
             for node in sorted(each.id for each in present(await self._operator.newest_map())):
                 began_s = time.monotonic()
@@ -271,7 +271,7 @@ class Rehearsal:
                 row.notes.append(f"n{node} {time.monotonic() - began_s:.1f} s")
 
     async def _grow(self, *, zone: str = "") -> int:
-        """A node more that serves, and was heard by the controller: only then it gets replicas."""
+        """Add a node, and wait until the controller reaches it and can assign replicas to it."""
         joined = await self._cluster.grow(zone=zone)
         await self._cluster.wait_ready()
         await self._watcher.wait_heard(joined)
@@ -282,11 +282,11 @@ class Rehearsal:
         if ended.state != job_pb2.JOB_STATE_SUCCEEDED:
             self._break("job: ", [" ".join(str(ended).split())])
 
-    # ---- around each -----------------------------------------------------------------------------
-
     @asynccontextmanager
     async def _step(self, name: str, *, planned: bool = True) -> AsyncIterator[Row]:
-        """The calm before, the step, and until all is well again: one row of the report."""
+        """Wrap a step: observe a quiet period first, then wait for recovery and report the
+        result.
+        """
         row = Row(name, planned)
         await asyncio.sleep(self._scale.calm_s)
         known = await self._watcher.finished_moves()
@@ -308,7 +308,9 @@ class Rehearsal:
         self._report(row)
 
     async def _settled(self) -> Look:
-        """Wait until no job is open and every replica is where the map says, and only there."""
+        """Wait until no job is open and the replicas match the cluster map, or until the
+        timeout.
+        """
         until_s = time.monotonic() + SETTLE_DEADLINE_S
         while True:
             look = await self._watcher.look()
@@ -354,7 +356,7 @@ def _due(calls: Sequence[Call], start_s: float, end_s: float) -> list[Call]:
 
 
 def _latencies_ms(calls: Sequence[Call]) -> tuple[float, float]:
-    """p50, p99."""
+    """Return the p50 and p99 latency of the calls in milliseconds."""
     times_s = [each.took_s for each in calls]
     return percentile(times_s, 0.5) * 1000, percentile(times_s, 0.99) * 1000
 
@@ -368,14 +370,14 @@ def _table(rows: Sequence[Row]) -> Iterable[str]:
 
 
 def summary(rows: Iterable[Row]) -> list[str]:
-    """What docs/figures.md shows of it."""
+    """Return the summary table for docs/figures.md."""
     shown = ("step", "s", "calls", "failed", "p99 ms", "longest write s")
     cells = (dict(zip(Row.HEADER, row.cells(), strict=True)) for row in rows)
     return figures.table(shown, ([each[name] for name in shown] for each in cells))
 
 
 async def rehearse(folder: Path, scale: Scale, seed: int, say: Callable[[str], None]) -> bool:
-    """Whether every promise was kept. What is started has ended when this returns."""
+    """Run the rehearsal on a new cluster, stop the cluster, and return whether it passed."""
     began_s = time.monotonic()
     async with LocalCluster(folder, LocalOptions(nodes=3, shards=scale.shards)) as cluster:
         await cluster.wait_ready()
@@ -389,7 +391,7 @@ async def rehearse(folder: Path, scale: Scale, seed: int, say: Callable[[str], N
             try:
                 await rehearsal.run()
             except (errors.MailraftError, ClusterError, TimeoutError) as error:
-                rehearsal.broken.append(f"the day ended early: {error!r}")
+                rehearsal.broken.append(f"the rehearsal ended early: {error!r}")
             await rehearsal.judge()
     took_s = time.monotonic() - began_s
     for line in ("", *_table(rehearsal.rows), ""):
@@ -400,7 +402,7 @@ async def rehearse(folder: Path, scale: Scale, seed: int, say: Callable[[str], N
         say(f"BROKEN: {each}")
     calls = len(clients.calls)
     failed = sum(bool(each.error) for each in clients.calls)
-    kept = "every promise was kept" if not rehearsal.broken else "promises were broken"
+    kept = "all guarantees held" if not rehearsal.broken else "guarantees were violated"
     say(f"{kept}: {calls} calls, {failed} failed, in {took_s / 60:.1f} minutes, seed {seed}")
     if scale is FULL and not rehearsal.broken:
         figures.write("rehearse", [figures.source("make rehearse"), "", *summary(rehearsal.rows)])
@@ -408,11 +410,13 @@ async def rehearse(folder: Path, scale: Scale, seed: int, say: Callable[[str], N
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Rehearses in a temporary folder, or in one that is kept."""
+    """Run the rehearsal in a temporary or given directory, and return the exit status."""
     parser = argparse.ArgumentParser(prog="bench rehearse", description=__doc__)
-    parser.add_argument("--seed", type=int, default=1, help="of what the clients do")
-    parser.add_argument("--quick", action="store_true", help="less mail, shorter calms, no zones")
-    parser.add_argument("--folder", type=Path, help="new; is kept, with the logs of all processes")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the client workload")
+    parser.add_argument(
+        "--quick", action="store_true", help="use less data and skip the zone steps"
+    )
+    parser.add_argument("--folder", type=Path, help="new directory that keeps the data and logs")
     asked = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="mailraft-rehearsal-") as name:
         folder = asked.folder or Path(name) / "cluster"

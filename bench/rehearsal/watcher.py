@@ -1,4 +1,4 @@
-"""What the rehearsal asks a cluster: is every replica where the map says?"""
+"""Checks whether the replicas of a cluster match its cluster map."""
 
 from __future__ import annotations
 
@@ -23,36 +23,36 @@ POLL_S = 0.2
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """One look at everything: by the meta group, its jobs, and each node's own report."""
+    """The problems that one inspection of a cluster found, and each node's report."""
 
     under_replicated: list[str] = field(default_factory=list)
     left_over: list[str] = field(default_factory=list)
-    other: list[str] = field(default_factory=list)  # jobs that are open, nodes that do not answer
+    other: list[str] = field(default_factory=list)  # open jobs and unreachable nodes
     reports: Mapping[int, control_pb2.ReportResponse] = field(default_factory=dict)
 
     def complaints(self) -> list[str]:
-        """Empty when all is well."""
+        """Return all problems, or an empty list if the cluster is healthy."""
         return [*self.under_replicated, *self.left_over, *self.other]
 
 
 def present(cluster_map: cluster_pb2.ClusterMap) -> list[cluster_pb2.Node]:
-    """The nodes that have not left."""
+    """Return the nodes that have not been removed."""
     return [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
 
 
 def groups(cluster_map: cluster_pb2.ClusterMap) -> list[cluster_pb2.Shard]:
-    """The meta group, then the shards."""
+    """Return the meta group followed by the shards."""
     return [cluster_map.meta, *cluster_map.shards]
 
 
 class Watcher:
-    """Looks at a cluster from outside, and at the folders of nodes that have ended."""
+    """Inspects a running cluster and the data directories of stopped nodes."""
 
     def __init__(self, cluster: LocalCluster, operator: Operator) -> None:
         self._cluster, self._operator = cluster, operator
 
     async def look(self) -> Look:
-        """Raises MailraftError when the meta group does not answer in time."""
+        """Inspect the cluster. Raise MailraftError if the meta group does not respond in time."""
         status = await self._operator.status()
         under = [
             f"s{each.shard.id} is {'under-replicated' if each.available else 'not available'}"
@@ -67,17 +67,17 @@ class Watcher:
         reports = await self._reports(cluster_map)
         wanted = {replica.replica_id for group in groups(cluster_map) for replica in group.replicas}
         left = [
-            f"n{node} has replica {replica.replica_id:#x} of s{replica.group}, the map has not"
+            f"n{node} has unassigned replica {replica.replica_id:#x} of s{replica.group}"
             for node, report in reports.items()
             for replica in report.replicas
             if replica.replica_id not in wanted
         ]
         silent = {each.id for each in present(cluster_map)} - reports.keys()
-        other += [f"n{node} does not answer" for node in sorted(silent)]
+        other += [f"n{node} does not respond" for node in sorted(silent)]
         return Look(under, left, other, reports)
 
     async def wait_heard(self, node: int) -> None:
-        """Wait until the controller has heard of a node."""
+        """Wait until the controller reports a node as reachable."""
         async with asyncio.timeout(HEARD_DEADLINE_S):
             while True:
                 told = (await self._operator.status()).nodes
@@ -86,7 +86,7 @@ class Watcher:
                 await asyncio.sleep(POLL_S)
 
     async def meta_leader(self) -> int:
-        """The node where the controller runs."""
+        """Return the node that leads the meta group and runs the controller."""
         reports = (await self.look()).reports
         [number] = [
             node
@@ -96,7 +96,7 @@ class Watcher:
         return number
 
     async def finished_moves(self) -> dict[str, job_pb2.MoveSpec]:
-        """By job id."""
+        """Return the successful replica moves by job ID."""
         return {
             each.id: each.spec.move
             for each in await self._operator.jobs()
@@ -104,7 +104,7 @@ class Watcher:
         }
 
     def on_disk(self, node: int) -> list[str]:
-        """The replicas in the folder of a node that has ended."""
+        """Return the replicas in the data directory of a stopped node."""
         cluster_id = self._cluster.map.cluster_id
         store = Store.open(self._cluster.data_folder(node), cluster_id=cluster_id, node=node)
         try:
@@ -124,7 +124,7 @@ class Watcher:
     async def _report(
         self, cluster_id: str, node: cluster_pb2.Node
     ) -> control_pb2.ReportResponse | None:
-        # Only nodes may ask, so each is asked under its own name.
+        # Only nodes may call Report, so each node is called with its own certificate.
         channel = open_channel(node.address, self._cluster.credentials(f"node-{node.id}"))
         try:
             request = control_pb2.ReportRequest(cluster_id=cluster_id)
