@@ -210,7 +210,7 @@ def test_only_a_complete_and_newer_snapshot_is_installed(
     filled(follower.store, 10, seed=2)
     source = machine.store.snapshot(GROUP)
     generation = received(follower.store, source)
-    with pytest.raises(InvalidWriteError, match="snapshot of 10 over 10"):
+    with pytest.raises(InvalidWriteError, match="index 10 over applied index 10"):
         follower.store.write([install(generation, source.applied)])
     ahead = replace(source.applied, index=12)
     with pytest.raises(InvalidWriteError, match="contains"):
