@@ -30,7 +30,7 @@ async def test_only_a_node_speaks_as_that_node(cluster: LocalCluster) -> None:
             with pytest.raises(grpc.aio.AioRpcError) as refused:
                 await stub.Exchange(_hello(cluster), timeout=DEADLINE_S)
             assert refused.value.code() == grpc.StatusCode.PERMISSION_DENIED, name
-            why = "certificate of node 2" if name == "node-3" else "may not call"
+            why = "not that of node 2" if name == "node-3" else "may not call"
             assert why in (refused.value.details() or "")
             with pytest.raises(grpc.aio.AioRpcError) as refused:
                 await anext(aiter(stub.InstallSnapshot(_offer(cluster), timeout=DEADLINE_S)))

@@ -111,8 +111,8 @@ async def test_incomplete_and_large_requests_use_bounded_memory(tmp_path: Path) 
                 before = {name: resident_mib(pid) for name, pid in pids.items()}
                 told = await asyncio.gather(*(what(cluster, address) for address in ports))
                 grown = {name: resident_mib(pid) - before[name] for name, pid in pids.items()}
-                said = ", ".join(f"{name} +{mib:.0f} MiB" for name, mib in grown.items())
-                print(f"{what.__name__}: {told} {said}")
+                growth = ", ".join(f"{name} +{mib:.0f} MiB" for name, mib in grown.items())
+                print(f"{what.__name__}: {told} {growth}")
                 assert max(grown.values()) < GROWTH_MAX_MIB
                 await client.get_account("calm")
         for child in cluster.children():

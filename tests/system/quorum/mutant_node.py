@@ -36,8 +36,7 @@ def _served_as_local(level: common_pb2.Consistency.ValueType) -> None:
         point = await honest(self, common_pb2.CONSISTENCY_LOCAL, deadline_s=args["deadline_s"])
         return replace(point, consistency_met=level, age_ms=0)
 
-    vars_of_class: Any = Replica
-    vars_of_class.read = read
+    Replica.read = read
 
 
 def linearizable_as_local() -> None:
@@ -52,14 +51,12 @@ def bounded_as_local() -> None:
 
 def session_without_token() -> None:
     """Make SESSION reads ignore min_state."""
-    module: Any = read_levels
-    module._reached = lambda *_: True
+    read_levels._reached = lambda *_: True
 
 
 def always_complete() -> None:
     """Make QUORUM reads report every response as complete."""
-    module: Any = quorum_reads
-    module.covers = lambda *_: True
+    quorum_reads.covers = lambda *_: True
 
 
 def levels_met_at_once() -> None:
@@ -68,16 +65,14 @@ def levels_met_at_once() -> None:
     async def met(*_: Any, **__: Any) -> common_pb2.LevelMet.ValueType:
         return common_pb2.LEVEL_MET_YES
 
-    replica: Any = Replica
-    replica.wait_on_disks = met
-    replica.check_contact = lambda *_: None
+    Replica.wait_on_disks = met
+    Replica.check_contact = lambda *_: None
 
 
 def search_by_mailbox() -> None:
     """Make a search of all mailboxes order each message by its lowest mailbox, which can change."""
-    module: Any = search
-    honest = module._walk_for
-    module._walk_for = lambda query, position: honest(replace(query, by_number=False), position)
+    honest = search._walk_for
+    search._walk_for = lambda query, position: honest(replace(query, by_number=False), position)
 
 
 def usage_as_it_is_stored() -> None:
@@ -86,8 +81,7 @@ def usage_as_it_is_stored() -> None:
     async def stored(_: object, replica: Replica, account_id: str, __: object) -> Any:
         return queries.account(replica.view, account_id)
 
-    vars_of_class: Any = Usage
-    vars_of_class.account = stored
+    Usage.account = stored
 
 
 def undelete_what_is_cleared() -> None:
@@ -96,8 +90,7 @@ def undelete_what_is_cleared() -> None:
     async def nothing(*_: object) -> bool:
         return False
 
-    module: Any = clearing
-    module.finish = nothing
+    clearing.finish = nothing
 
 
 MUTANTS: Mapping[str, Callable[[], None]] = {
