@@ -160,9 +160,9 @@ async def _each(parts: Iterator[Part], call: Callable[[Part], Awaitable[object]]
 WORKS: Final = {
     f"sorted searches of {CONDITIONS} conditions": _Bulk.search,
     f"deliveries to {len(MANY):,} accounts": _Bulk.deliver,
-    "appending {:,} mails": _Bulk.append,
-    "flagging them": _Bulk.flag,
-    "listing them, 1,000 a page": _Bulk.list,
+    "appending {:,} messages": _Bulk.append,
+    "flagging these messages": _Bulk.flag,
+    "listing them, 1,000 per page": _Bulk.list,
     "moving them": _Bulk.move,
     "deleting their mailbox": _Bulk.delete,
 }
@@ -216,7 +216,7 @@ class Bench:
     async def rows(self, mails: int) -> AsyncIterator[Row]:
         yield await self.beside("nothing", asyncio.sleep(REPEAT_S))
         async with self._watching():
-            yield await self.beside(f"{WATCHES:,} watches of its own", asyncio.sleep(REPEAT_S))
+            yield await self.beside(f"{WATCHES:,} open watches", asyncio.sleep(REPEAT_S))
         loop, certs = asyncio.get_running_loop(), self._cluster.certs_folder
         with ProcessPoolExecutor(1, get_context("spawn")) as other:
             await loop.run_in_executor(other, int)  # Wait until the process has started.
@@ -289,14 +289,14 @@ def main(options: Sequence[str]) -> int:
     parser.add_argument("--quick", action="store_true", help="use 8,000 messages; record nothing")
     chosen = parser.parse_args(options)
     mails = min(chosen.mails, 8_000) if chosen.quick else chosen.mails
-    lines = [figures.source("make bulk"), ""]
+    lines = [figures.source("make bench NAME=bulk"), ""]
     floods = []
     for busy in (False, True):
         rows, flood = asyncio.run(_measure(mails, busy=busy))
         floods.append(flood)
         heads = [
-            "beside, with a core that is busy" if busy else "beside",
-            "took, s",
+            "background work, one core busy" if busy else "background work",
+            "duration, s",
             "p50, ms",
             "p99, ms",
             "longest, ms",
@@ -307,7 +307,13 @@ def main(options: Sequence[str]) -> int:
             [row.beside, f"{row.took_s:.1f}", *(f"{each:,.0f}" for each in row[2:])] for row in rows
         ]
         lines += [*figures.table(heads, cells), ""]
-    heads = [f"{FLOOD:,} deliveries in flight", "a second", "p99, ms", "failed", "each mail sent"]
+    heads = [
+        f"{FLOOD:,} deliveries in flight",
+        "per second",
+        "p99, ms",
+        "failed",
+        "attempts per message",
+    ]
     lines += figures.table(
         heads,
         (
@@ -318,7 +324,7 @@ def main(options: Sequence[str]) -> int:
                 str(each.failed),
                 f"{each.sent:.2f}",
             ]
-            for name, each in zip(("quiet", "one core is busy"), floods, strict=True)
+            for name, each in zip(("quiet", "one core busy"), floods, strict=True)
         ),
     )
     print(*lines, sep="\n")

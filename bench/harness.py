@@ -11,10 +11,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import psutil  # type: ignore[import-untyped]
 
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+if TYPE_CHECKING:
+    from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+else:
+    # This module also runs under older releases, which have only this import name.
+    from mailraft.cluster.local import LocalCluster, LocalOptions
 
 MIB = 1024 * 1024
 READY_DEADLINE_S = 120.0

@@ -24,8 +24,8 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster
 
 POLL_S = 0.5
-HEADS = ("import", "took, s", "mails a second", "its memory, MiB")
-HEADS_OF_OTHER = ("other caller: p50, ms", "p99, ms", "failed", "elections")
+HEADS = ("import", "duration, s", "messages/s", "peak memory, MiB")
+HEADS_OF_OTHER = ("other client: p50, ms", "p99, ms", "failed", "elections")
 
 
 def _write(folder: Path, count: int) -> dict[int, int]:
@@ -85,9 +85,9 @@ async def _measure(folder: Path, sizes: dict[int, int]) -> list[list[str]]:
         rows = []
         for what, name, found, kills in (
             ("none", "", 0, ()),
-            (f"{count // 10:,} mails", "tenth", count // 10, ()),
+            (f"{count // 10:,} messages", "tenth", count // 10, ()),
             (f"{count:,}, killed twice", "all", count, (count // 10, count // 4)),
-            ("again, with nothing new", "all", count, ()),
+            ("repeated, no new messages", "all", count, ()),
         ):
             work = asyncio.ensure_future(runs(name, kills) if name else asyncio.sleep(REPEAT_S, 0))
             it = await bench.beside(what, work)
@@ -110,11 +110,11 @@ def main(options: Sequence[str]) -> int:
         sizes = _write(Path(name) / "all", count)
         rows = asyncio.run(_measure(Path(name), sizes))
     lines = [
-        figures.source("make import"),
+        figures.source("make bench NAME=import"),
         "",
         *figures.table((*HEADS, *HEADS_OF_OTHER), rows),
         "",
-        f"Mails of {sum(sizes.values()) / count:,.0f} bytes on average; none came twice.",
+        f"Messages had {sum(sizes.values()) / count:,.0f} bytes on average, and none was duplicated.",
     ]
     print(*lines, sep="\n")
     if not chosen.quick:

@@ -118,10 +118,12 @@ def report(run: Run) -> Iterator[str]:
     """Yield the lines of the Markdown report."""
     total = run.total
     rate = total.count / run.took_s
-    yield f"{total.count:,} requests, {run.users} in flight: {rate:,.0f} a second."
-    verdict = "each is there once" if run.acknowledged == run.found else f"{run.found:,} ARE THERE"
+    yield f"{total.count:,} requests, {run.users} in flight: {rate:,.0f} per second."
+    verdict = (
+        "each is stored once" if run.acknowledged == run.found else f"{run.found:,} ARE STORED"
+    )
     yield f"Failed after all retries: {total.failed:,}."
-    yield f"Mails acknowledged: {run.acknowledged:,}; {verdict}."
+    yield f"Messages acknowledged: {run.acknowledged:,}; {verdict}."
     yield ""
     rows = (
         (
@@ -137,9 +139,9 @@ def report(run: Run) -> Iterator[str]:
     )
     yield ""
     if run.failed:
-        yield f"Failures: {_listed(run.failed)}. A delivery that failed may be there."
+        yield f"Failures: {_listed(run.failed)}. A failed delivery may still be stored."
         yield ""
-    yield f"Retries, by who repeated a call and what the try before met: {_listed(run.retries)}."
+    yield f"Retries by layer and reason: {_listed(run.retries)}."
 
 
 def _listed(counts: Mapping[str, int]) -> str:
@@ -225,6 +227,6 @@ def main(arguments: Sequence[str]) -> int:
     lines = list(report(done))
     print("\n".join(lines))
     if asked.requests >= RECORDED_REQUESTS:
-        command = f"make load REQUESTS={asked.requests}"
+        command = f"make bench NAME=load REQUESTS={asked.requests}"
         figures.write("load", [figures.source(command), *lines])
     return 0 if done.good and done.total.count >= asked.requests else 1

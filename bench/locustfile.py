@@ -1,43 +1,41 @@
-"""Internal services as locust users, on any cluster. `make load` starts one of its own.
+"""Locust users that load any cluster. `make bench NAME=load` starts its own cluster.
 
     export MAILRAFT_SERVER=mail.example.org:7400 MAILRAFT_CERTS=/etc/mailraft/certs
     export LOCUST_SKIP_MONKEY_PATCH=1
     .venv/bin/locust -f bench/locustfile.py --headless -u 64 -r 64 -t 30s
 
-The mix, of 100 requests, at QUORUM and SESSION:
+Writes use QUORUM and reads use SESSION. Every 100 requests consist of:
 
-    30 deliver   an SMTP or LMTP receiver: a mail of 4.3 KB on average to one account's inbox
-    16 list      webmail: the newest 50 of the inbox with their envelopes
-    40 fetch     webmail: the body of one of the last page
-     8 flag      webmail: one of it is read, or flagged
-     2 search    webmail: the newest 20 of the inbox that are flagged
-     4 watch     a push service: a mail is delivered to an account that it watches; measured is
-                 until the change arrives
+    30 deliver   deliver a message of 4.3 KB on average to a random account
+    16 list      list the newest 50 messages of an INBOX with their envelopes
+    40 fetch     fetch the body of a message from the last listed page
+     8 flag      mark a message from that page as seen or flagged
+     2 search    find the newest 20 flagged messages of an INBOX
+     4 watch     deliver to a watched account and wait until the watch reports the change
 
-A user is a task of such a service: one request after the other, with no pause, so -u is how many
-are in flight, and more users make latencies longer, not the rate higher. For latencies at a given
-load set `wait_time` (locust's `constant_throughput`). Users of one process share one client and one
-stream of changes. Accounts are taken at random.
+A user sends one request after another without pausing, so -u is the number of requests in flight.
+More users increase the latency, not the throughput. To measure latency at a given load, set
+`wait_time` to Locust's `constant_throughput`. The users of a process share one client and watch.
 
-A request fails when the client gave up on it (it retries by itself until its deadline) and the user
-did too: like a service with a queue, a user repeats what may be repeated, after the time that the
-server names, for five minutes. Both kinds of retry are counted, and printed at the end.
+The client retries until its deadline. The user then retries temporary errors for five minutes,
+honouring the server's retry delay, as a service with a queue would. Only then does a request count
+as failed. Both kinds of retry are counted and printed at the end.
 
-Several machines: a process of locust loads one core, so start a worker for each. All need this file
-and the package with `mailraft[bench]`. The master has no users, and runs without
-LOCUST_SKIP_MONKEY_PATCH. They talk on port 5557 without encryption: keep that in your own network.
+One Locust process uses one core, so start one worker per core, on as many machines as needed. Each
+needs this file and `mailraft[bench]`. The master has no users and runs without
+LOCUST_SKIP_MONKEY_PATCH. Its port 5557 is not encrypted, so keep it on a private network.
 
     locust -f locustfile.py --headless --master --expect-workers 8 -u 1024 -r 256 --stop-timeout 30
     locust -f locustfile.py --headless --worker --master-host collector.example.org
 
-    MAILRAFT_SERVER    workers  a router or a node; 127.0.0.1:7400
-    MAILRAFT_CERTS     workers  folder of certificates; .mailraft/certs; empty: plain text
-    MAILRAFT_REQUESTS  master   stop after so many requests of all workers
-    MAILRAFT_SECONDS   master   with MAILRAFT_REQUESTS: stop after this time at the latest
-    MAILRAFT_OUTCOME   master   a file for retries and failures as JSON
+    MAILRAFT_SERVER    workers  address of a router or node (default 127.0.0.1:7400)
+    MAILRAFT_CERTS     workers  certificate directory (default .mailraft/certs; empty disables TLS)
+    MAILRAFT_REQUESTS  master   stop after this many requests in total
+    MAILRAFT_SECONDS   master   time limit, used together with MAILRAFT_REQUESTS
+    MAILRAFT_OUTCOME   master   JSON output file for retries and failures
 
-Users are greenlets; AsyncClient, which sends their calls together, needs an event loop, and that a
-thread of its own. Hence LOCUST_SKIP_MONKEY_PATCH: with gevent's patches there are no threads.
+Users are greenlets, but AsyncClient needs an event loop in its own thread. gevent's monkey patches
+would replace that thread with a greenlet, so workers need LOCUST_SKIP_MONKEY_PATCH.
 """
 
 from __future__ import annotations

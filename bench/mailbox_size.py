@@ -209,8 +209,8 @@ def one_append(mailbox: Mailbox) -> Call:
 
 OPERATIONS: Final[dict[str, Callable[[Mailbox], Call]]] = {
     "page of 50, newest first": page_newest,
-    "page of 50 behind any UID": page_after_uid,
-    "page of 50 from any date": page_by_date,
+    "page of 50 after a random UID": page_after_uid,
+    "page of 50 from a random date": page_by_date,
     "one message by id": one_message,
     "counts (GetMailbox)": counts,
     "flag change": flag_change,
@@ -255,5 +255,5 @@ def main(arguments: Sequence[str]) -> int:
     lines = figures.table(["µs", *(f"{size:,}" for size in sizes)], rows)
     print("\n".join(lines))
     if messages == SIZES[-1]:
-        figures.write("mailbox-size", [figures.source("make mailbox-size"), "", *lines])
+        figures.write("mailbox-size", [figures.source("make bench NAME=mailbox-size"), "", *lines])
     return 0

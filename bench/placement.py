@@ -165,12 +165,18 @@ def report(simulation: Simulation) -> Iterator[str]:
     """Yield the lines of the Markdown report."""
     size = simulation.size
     yield (
-        f"`make placement`, a simulation: {size.shards:,} shards with {size.replication} replicas "
+        f"`make bench NAME=placement`, a simulation: {size.shards:,} shards with {size.replication} replicas "
         f"on {size.nodes:,} nodes."
     )
     yield ""
     yield from figures.table(
-        ("change", "replicas moved", "minimum", "by the ring alone", "highest load / fair share"),
+        (
+            "change",
+            "replicas moved",
+            "minimum",
+            "with only a hash ring",
+            "highest load / fair share",
+        ),
         (
             (
                 each.name,

@@ -94,7 +94,6 @@ async def _row(
     found = await _sampled(work, pids, seconds, folder / f"{name}.perf")
     row = [
         TITLES[name].removesuffix(", p50"),
-        f"{done.per_s:,.0f}",
         f"{(used_s + done.client_cpu_s) / done.took_s:.1f}",
         *(f"{1000 * each / done.units:.2f}" for each in (done.client_cpu_s, used_s)),
         *(f"{100 * found[each] / found.total():.0f}" for each in SHOWN),
@@ -138,11 +137,11 @@ async def _measure(folder: Path, scale: Scale) -> list[str]:
             await _row(name, works[name], pids, scale.slice_s, folder) for name in reversed(TITLES)
         ]
         written = await _bytes_row(works["bulk"], pids, scale.device_mails, folder)
-    heads = ["work", "a second", "busy cores", "client, ms", "nodes, ms"]
+    heads = ["workload", "busy cores", "client, ms", "nodes, ms"]
     return [
         *figures.table([*heads, *(f"{each}, %" for each in SHOWN)], rows),
         "",
-        *figures.table(["bytes written a byte of mail", LOG, *WRITERS.values()], [written]),
+        *figures.table(["bytes written per message byte", LOG, *WRITERS.values()], [written]),
     ]
 
 
@@ -155,7 +154,7 @@ def main(options: Sequence[str]) -> int:
         return 2
     with tempfile.TemporaryDirectory(prefix="mailraft-profile-") as folder:
         tables = uvloop.run(_measure(Path(folder), QUICK if quick else Scale()))
-    lines = [figures.source("make profile"), "", *tables]
+    lines = [figures.source("make bench NAME=profile"), "", *tables]
     print(*lines, sep="\n")
     if not quick:
         figures.write("profile", lines)

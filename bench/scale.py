@@ -45,12 +45,11 @@ class Setting:
 # Configurations that share a cluster must be adjacent.
 SETTINGS = {
     "3 nodes, 8 shards, 4 KiB, 128 in flight": Setting(),
-    "64 KiB mails": Setting(mail_bytes=64 * KIB),
-    "1 MiB mails, 32 in flight": Setting(mail_bytes=MIB, callers=32),
-    "10 MiB mails, 3 in flight": Setting(mail_bytes=10 * MIB, callers=3),
+    "64 KiB messages": Setting(mail_bytes=64 * KIB),
+    "1 MiB messages, 32 in flight": Setting(mail_bytes=MIB, callers=32),
+    "10 MiB messages, 3 in flight": Setting(mail_bytes=10 * MIB, callers=3),
     "1 in flight": Setting(callers=1),
     "16 in flight": Setting(callers=16),
-    "1,024 in flight": Setting(callers=1_024),
     "1 node, 1 replica": Setting(nodes=1),
     "5 nodes": Setting(nodes=5),
     "1 shard": Setting(shards=1),
@@ -221,10 +220,10 @@ def report(seen: Mapping[str, Seen], clusters: Iterable[Cluster]) -> Iterator[st
         (f"{each.nodes}, {each.shards}", f"{each.cpu_percent:.1f}", f"{each.memory_mib:.0f}")
         for each in sorted(clusters, key=lambda each: (each.nodes, each.shards))
     )
-    yield from figures.table(["idle: nodes, shards", "% of a core, each node", "MiB"], idle)
+    yield from figures.table(["idle: nodes, shards", "% of a core per node", "MiB"], idle)
     yield ""
     ratio = median(each.disk_ratio for each in clusters if each.disk_ratio is not None)
-    yield f"On a replica's disk a byte of these mails took {ratio:.2f} bytes, log included."
+    yield f"Each message byte used {ratio:.2f} bytes of a replica's disk, including the log."
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -236,5 +235,5 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     lines = asyncio.run(measure(SETTINGS, True, SECONDS))
     print("\n".join(lines))
-    figures.write("scale", [figures.source("make scale"), "", *lines])
+    figures.write("scale", [figures.source("make bench NAME=scale"), "", *lines])
     return 0

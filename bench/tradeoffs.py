@@ -284,7 +284,7 @@ async def measure(folder: Path, scale: Scale) -> Found:
         await availability(whole, "follower killed", follower_killed, found, scale.times)
     # Partitions use a separate cluster, because its proxies cost CPU time in this process.
     async with ProxiedCluster(folder / "proxied", OPTIONS) as proxied, callers(proxied):
-        await availability(proxied, "leader cut off", leader_cut_off, found, scale.times)
+        await availability(proxied, "leader partitioned", leader_cut_off, found, scale.times)
     return found
 
 
@@ -298,5 +298,5 @@ def main(arguments: Sequence[str]) -> int:
         lines = list(report(asyncio.run(measure(Path(folder), QUICK if quick else Scale()))))
     print("\n".join(lines))
     if not quick:
-        figures.write("tradeoffs", [figures.source("make tradeoffs"), "", *lines])
+        figures.write("tradeoffs", [figures.source("make bench NAME=tradeoffs"), "", *lines])
     return 0

@@ -171,12 +171,14 @@ def main(options: Sequence[str]) -> int:
         )
         print(*rows[-1], flush=True)
     heads = [
-        "mail, GiB",
-        "written a byte of mail",
-        "on disk a byte of mail",
-        "the same, half of it deleted",
-        "written meanwhile",
+        "messages, GiB",
+        "written per message byte",
+        "on disk per message byte",
+        "on disk after deleting half",
+        "written during deletion",
     ]
     if not chosen.quick:
-        figures.write("written", [figures.source("make written"), "", *figures.table(heads, rows)])
+        figures.write(
+            "written", [figures.source("make bench NAME=written"), "", *figures.table(heads, rows)]
+        )
     return 0

@@ -6,7 +6,7 @@
 # The units run /opt/mailraft, which an upgrade points to another release. It must therefore be a
 # symbolic link: `ln -sfn` on a directory succeeds and leaves the old release in use.
 set -eu
-[ $# -ge 1 ] || { echo "usage: deploy/install.sh FOLDER [EXTRA...]" >&2; exit 2; }
+[ $# -ge 1 ] || { echo "usage: deploy/install.sh DIRECTORY [EXTRA...]" >&2; exit 2; }
 folder=${1%/}
 shift
 [ $# -ge 1 ] || set -- node cli

@@ -58,7 +58,7 @@ def ratios_table(rows: Sequence[Row], samples: Samples) -> list[str]:
 
 
 def _head(results: Results) -> Iterator[str]:
-    yield figures.source("make compare")
+    yield figures.source("make bench NAME=compare")
     yield f"Systems: {'; '.join(results.peers.values())}."
     yield ""
 

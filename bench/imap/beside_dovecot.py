@@ -91,7 +91,7 @@ ROWS: dict[str, Callable[[Reader, int], float]] = {
     "SEARCH SUBJECT": Reader.search,
     "APPEND": Reader.append,
     "STORE": Reader.store,
-    "IDLE: from another's APPEND to EXISTS": Reader.news,
+    "IDLE: another client's APPEND to EXISTS": Reader.news,
 }
 
 

@@ -209,7 +209,11 @@ def main(arguments: Sequence[str]) -> int:
         if options.only in (None, name)
     }
     comparisons = asyncio.run(_compare_all(sizes))
-    lines = [figures.source("make imap-growth"), "", *_format_table(comparisons[: options.rows])]
+    lines = [
+        figures.source("make bench NAME=imap-growth"),
+        "",
+        *_format_table(comparisons[: options.rows]),
+    ]
     violations = [violation for each in comparisons for violation in each.violations()]
     print(
         *lines, "", f"{len(comparisons)} steps, {len(violations)} violations", *violations, sep="\n"

@@ -8,7 +8,7 @@ import time
 
 from mailraft.cluster.control.topology.addresses import split_address
 
-PASSWORD = "bench"  # noqa: S105  # of a cluster that lives for one run
+PASSWORD = "bench"  # noqa: S105  # The cluster is temporary.
 DEADLINE_S = 120.0
 _TAG = b"bench7"
 

@@ -32,7 +32,7 @@ NATIVE_LAYERS = ("prepare", "handler", "apply", "engine")
 
 @contextmanager
 def _core_off() -> Iterator[None]:
-    why_not, core.why_not = core.why_not, "it is measured without"
+    why_not, core.why_not = core.why_not, "disabled for this measurement"
     try:
         yield
     finally:

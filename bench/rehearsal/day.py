@@ -141,7 +141,7 @@ class Rehearsal:
         verdict = await self._clients.verdict()
         self._say(
             f"read back: {verdict.messages} messages, {verdict.lost} lost, "
-            f"{verdict.doubled} doubled, {len(verdict.wrong)} wrong"
+            f"{verdict.doubled} duplicated, {len(verdict.wrong)} wrong"
         )
         self._break("read back: ", verdict.wrong)
         cluster_map = await self._operator.newest_map()
@@ -209,13 +209,13 @@ class Rehearsal:
     async def _replace_killed(self) -> None:
         """Kill the node that runs the controller, remove it, and add a replacement."""
         number = await self._watcher.meta_leader()
-        async with self._step(f"kill n{number} for good, remove it", planned=False) as row:
+        async with self._step(f"kill n{number} permanently, remove it", planned=False) as row:
             began_s = time.monotonic()
             self._cluster.kill(number)
             self._cluster.forget(number)
             await self._removed(number)
             row.notes.append(f"three replicas everywhere after {time.monotonic() - began_s:.1f} s")
-        async with self._step(f"add n{_next_number(self._cluster)} in its place"):
+        async with self._step(f"add n{_next_number(self._cluster)} as its replacement"):
             await self._grow()
             await self._succeeded((await self._operator.rebalance()).job)
 
@@ -343,7 +343,7 @@ class Rehearsal:
         if len(found) > TOLD_MAX:
             found[TOLD_MAX:] = [f"{what}{len(found) - TOLD_MAX} more like these"]
         for complaint in found:
-            self._say(f"  BROKEN: {complaint}")
+            self._say(f"  VIOLATION: {complaint}")
         self.broken += found
 
 
@@ -399,13 +399,15 @@ async def rehearse(folder: Path, scale: Scale, seed: int, say: Callable[[str], N
     if took_s > LIMIT_S:
         rehearsal.broken.append(f"it took more than {LIMIT_S / 60:.0f} minutes")
     for each in rehearsal.broken:
-        say(f"BROKEN: {each}")
+        say(f"VIOLATION: {each}")
     calls = len(clients.calls)
     failed = sum(bool(each.error) for each in clients.calls)
     kept = "all guarantees held" if not rehearsal.broken else "guarantees were violated"
     say(f"{kept}: {calls} calls, {failed} failed, in {took_s / 60:.1f} minutes, seed {seed}")
     if scale is FULL and not rehearsal.broken:
-        figures.write("rehearse", [figures.source("make rehearse"), "", *summary(rehearsal.rows)])
+        figures.write(
+            "rehearse", [figures.source("make bench NAME=rehearse"), "", *summary(rehearsal.rows)]
+        )
     return not rehearsal.broken
 
 

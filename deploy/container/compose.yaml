@@ -1,5 +1,6 @@
 # UNTESTED: no container engine runs where mailraft is developed. Three nodes, a router and a gateway
-# on one machine, to try it; for real, each node is on a host of its own. Before, in this folder:
+# run on one machine for evaluation. In production, give each node its own host. First run these
+# commands in this directory:
 #
 #     mailraft config map map.json --node 1=node-1:7400 --node 2=node-2:7400 --node 3=node-3:7400
 #     mailraft certs init --dir authority --nodes 3
@@ -9,8 +10,8 @@
 #     sudo install -D -m 0600 -t tls /etc/letsencrypt/live/mail.example.org/*.pem
 #     sudo chown -R 10001 certs tls
 #
-# So each process has its own key and no other. `authority` has those of the authority and of the
-# operators: no container gets it, and it is best kept elsewhere.
+# Each process gets only its own key. `authority` holds the keys of the certificate authority and
+# of the operators. No container mounts it, and it is best stored elsewhere.
 name: mailraft
 
 x-process: &process

@@ -8,14 +8,14 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is unreachable"
 
       - alert: MailraftShardWithoutLeader
         expr: max by (shard) (mailraft_shard_leader) == 0
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "shard {{ $labels.shard }} has no leader: its mail cannot be written"
+          summary: "shard {{ $labels.shard }} has no leader and cannot accept writes"
 
       - alert: MailraftLeaderFlapping
         expr: max by (shard) (increase(mailraft_leader_changes_total[5m])) > 4
@@ -28,7 +28,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "node {{ $labels.node }} lacks {{ $value }} entries of shard {{ $labels.shard }} on its disk"
+          summary: "node {{ $labels.node }} is {{ $value }} log entries behind on shard {{ $labels.shard }}"
 
       - alert: MailraftApplyBehind
         expr: max by (shard, instance) (mailraft_shard_lag_entries) > 200
@@ -49,7 +49,7 @@ groups:
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: "RocksDB on {{ $labels.instance }} slows or stops writes until compaction has caught up"
+          summary: "RocksDB on {{ $labels.instance }} is stalling writes until compaction catches up"
 
       - alert: MailraftDiskFilling
         expr: mailraft_disk_free_bytes / mailraft_disk_total_bytes < 0.1
@@ -62,34 +62,34 @@ groups:
         expr: mailraft_shard_diverged_replicas > 0
         labels: {severity: critical}
         annotations:
-          summary: "replicas of shard {{ $labels.shard }} differ"
+          summary: "replicas of shard {{ $labels.shard }} have diverged"
 
       - alert: MailraftReplicaStopped
         expr: mailraft_shard_stopped > 0
         labels: {severity: critical}
         annotations:
-          summary: "the replica of shard {{ $labels.shard }} on {{ $labels.instance }} has stopped itself"
+          summary: "the replica of shard {{ $labels.shard }} on {{ $labels.instance }} has stopped after an error"
 
       - alert: MailraftClockOff
         expr: abs(mailraft_clock_skew_seconds) > 60
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "the clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off its peers"
+          summary: "the clock of {{ $labels.instance }} differs from its peers by {{ $value | humanizeDuration }}"
 
       - alert: MailraftLoopHeld
         expr: mailraft_loop_lag_seconds > 0.25
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "the event loop of {{ $labels.instance }} runs {{ $value | humanizeDuration }} late"
+          summary: "the event loop of {{ $labels.instance }} lags by {{ $value | humanizeDuration }}"
 
       - alert: MailraftQueueLong
         expr: max by (shard, instance) (mailraft_shard_commands_waiting) > 4096
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} commands of shard {{ $labels.shard }} wait; past 8192 callers are refused"
+          summary: "{{ $value }} commands of shard {{ $labels.shard }} are queued; requests are rejected above 8192"
 
       - alert: MailraftCallsFail
         expr: |
@@ -111,4 +111,4 @@ groups:
         expr: increase(mailraft_snapshots_failed_total[10m]) > 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} snapshots sent by {{ $labels.instance }} broke off in 10 minutes"
+          summary: "{{ $value | humanize }} snapshots sent by {{ $labels.instance }} failed in 10 minutes"

@@ -15,12 +15,12 @@ tests:
         alertname: MailraftProcessDown
         exp_alerts:
           - exp_labels: {job: mailraft, instance: n3, severity: warning}
-            exp_annotations: {summary: "n3 does not answer"}
+            exp_annotations: {summary: "n3 is unreachable"}
       - eval_time: 2m
         alertname: MailraftFollowerBehind
         exp_alerts:
           - exp_labels: {shard: "1", node: "3", severity: warning}
-            exp_annotations: {summary: "node 3 lacks 1150 entries of shard 1 on its disk"}
+            exp_annotations: {summary: "node 3 is 1150 log entries behind on shard 1"}
       - eval_time: 2m
         alertname: MailraftShardWithoutLeader
         exp_alerts: []
@@ -37,9 +37,9 @@ tests:
         alertname: MailraftShardWithoutLeader
         exp_alerts:
           - exp_labels: {shard: "1", severity: critical}
-            exp_annotations: {summary: "shard 1 has no leader: its mail cannot be written"}
+            exp_annotations: {summary: "shard 1 has no leader and cannot accept writes"}
 
-  - name: leadership goes to and fro
+  - name: leadership is flapping
     interval: 30s
     input_series:
       - {series: 'mailraft_leader_changes_total{shard="1", instance="n1"}', values: "0+1x20"}

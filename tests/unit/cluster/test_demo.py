@@ -141,7 +141,7 @@ def test_lost_mail_fails_the_run(tmp_path: Path) -> None:
         comparison = Comparison()
         getattr(comparison, name).add(("alice", "M1"))
         outcome = demo.Outcome(_Deliveries(plan, 50), comparison, 0, comparison)  # type: ignore[arg-type]
-        assert outcome.problems() == ["mail was lost, doubled or changed"]
+        assert outcome.problems() == ["messages were lost, duplicated or changed"]
     deliveries = _Deliveries(plan, 50)
     deliveries.ledger.unacknowledged.append((_sent("a.eml", b"x"), "NO_LEADER: no leader"))
     read = Comparison(identical=300)
@@ -155,7 +155,7 @@ def test_an_incomplete_read_back_fails_the_run(tmp_path: Path) -> None:
     plan = Plan.of(Corpus(tmp_path), 100)
     read = Comparison(identical=299)
     (problem,) = demo.Outcome(_Deliveries(plan, 50), read, 0, read).problems()  # type: ignore[arg-type]
-    assert problem == "not all was read back: 299 messages"
+    assert problem == "only 299 messages were read back"
 
 
 def test_no_corpus(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

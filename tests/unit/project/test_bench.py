@@ -169,9 +169,9 @@ def test_successful_run_is_reported(requests: list[Requests]) -> None:
     run = Run(requests, {"client NOT_LEADER": 1_200, "user OVERLOADED": 3}, {}, 11.0, 4, 100)
     text = "\n".join(load.report(run))
     assert run.good
-    assert text.startswith("110 requests, 4 in flight: 10 a second.")
+    assert text.startswith("110 requests, 4 in flight: 10 per second.")
     assert "| deliver | 100 | 10 | 200 | 200 | 900 | 1,234 |" in text
-    assert "each is there once" in text
+    assert "each is stored once" in text
     assert "1,200 × client NOT_LEADER, 3 × user OVERLOADED." in text
 
 
@@ -182,7 +182,7 @@ def test_failed_run_is_reported(requests: list[Requests], failed: int, found: in
     run = Run([*requests, *some], {}, {"list: no": failed}, 10.0, 4, found)
     text = "\n".join(load.report(run))
     assert not run.good
-    assert (f"{found} ARE THERE" in text) == (found != 100)
+    assert (f"{found} ARE STORED" in text) == (found != 100)
     assert f"Failures: {failed} × list: no." in text
 
 
@@ -247,7 +247,9 @@ def test_placement_at_a_thousand_nodes(tmp_path: Path) -> None:
     fresh, text = tmp_path / "figures.md", figures.PAGE.read_text("utf-8")
     fresh.write_text(text, "utf-8")
     figures.write("placement", placement.report(simulations[0]), fresh)
-    assert fresh.read_text("utf-8") == text, "run `make placement` and review the difference"
+    assert fresh.read_text("utf-8") == text, (
+        "run `make bench NAME=placement` and review the difference"
+    )
 
 
 # ---- The microbenchmarks -------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from bench.compare.results import Results, Scale, Slice
 from bench.compare.rows import OURS, PEERS, ROWS, Row, cpu_s_per_1000
 from bench.harness import Done
 
-RATE = Row("rate", "some work", "mails/s", "etcd")
+RATE = Row("rate", "some work", "messages/s", "etcd")
 LATENCY = Row("wait", "some wait", "ms", "etcd", digits=2)
 ABSOLUTE = Row("restart", "a restart", "s", digits=1)
 TAIL = Row("tail", "a kill", "s", "etcd", share=0.95, digits=2)
@@ -65,7 +65,7 @@ def test_report_is_complete() -> None:
         failed={"failover": "RuntimeError: no leader"},
     )
     text = report.markdown(ROWS, results)
-    assert text.startswith("`make compare`, 20")
+    assert text.startswith("`make bench NAME=compare`, 20")
     assert "\nSystems: etcd, 3 members (etcd Version: 9).\n" in text
     assert "\nNot measured: failover: RuntimeError: no leader\n" in text
     costs = "| 375 (250 to 500) | 1.50 ms | 9.0 ms | 0.500 | 4,000 | 0.38 | 6 |"
@@ -84,7 +84,7 @@ def test_the_page_shows_other_systems() -> None:
     }
     lines = report.figures_table([RATE, routed], samples, (OURS, *PEERS)).splitlines()
     assert lines[0] == "|  | mailraft | etcd |"
-    assert lines[2] == "| some work, mails/s | 3,000 | 2,000 |"
+    assert lines[2] == "| some work, messages/s | 3,000 | 2,000 |"
     assert lines[3].endswith(", ms | 3.00 (direct 6.50) | – |")
 
 
@@ -104,7 +104,7 @@ def test_two_trees_are_compared_round_by_round() -> None:
     """
     samples = {"rate": {OURS: [100.0, 300.0, 900.0], "there": [50.0, 200.0, 900.0]}}
     [line] = report.ratios([RATE, LATENCY], samples)
-    assert line == "some work, mails/s: 1.50 (1.00 to 2.00) times the other tree's"
+    assert line == "some work, messages/s: 1.50 (1.00 to 2.00) times the other tree's"
     assert not list(report.ratios([RATE], {"rate": {OURS: [1.0], "etcd": [1.0]}}))
 
 
