@@ -114,7 +114,7 @@ def main(options: Sequence[str]) -> int:
         "",
         *figures.table((*HEADS, *HEADS_OF_OTHER), rows),
         "",
-        f"Messages had {sum(sizes.values()) / count:,.0f} bytes on average, and none was duplicated.",
+        f"Messages had {sum(sizes.values()) / count:,.0f} bytes on average; none was duplicated.",
     ]
     print(*lines, sep="\n")
     if not chosen.quick:

@@ -165,8 +165,8 @@ def report(simulation: Simulation) -> Iterator[str]:
     """Yield the lines of the Markdown report."""
     size = simulation.size
     yield (
-        f"`make bench NAME=placement`, a simulation: {size.shards:,} shards with {size.replication} replicas "
-        f"on {size.nodes:,} nodes."
+        f"`make bench NAME=placement`, a simulation: {size.shards:,} shards "
+        f"with {size.replication} replicas on {size.nodes:,} nodes."
     )
     yield ""
     yield from figures.table(

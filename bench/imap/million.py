@@ -57,7 +57,7 @@ async def _table(messages: int) -> list[str]:
             took_ms.append(program.took_ms(f"FETCH {messages - gaps - 49}:* (FLAGS ENVELOPE)"))
             program.close()
             rows.append((f"{gaps:,}", *(f"{each:,.0f}" for each in took_ms)))
-    heads = ["expunged at random", "first SELECT, ms", "after new mail, ms", "newest 50, ms"]
+    heads = ["expunged at random", "first SELECT, ms", "after an APPEND, ms", "newest 50, ms"]
     return figures.table(heads, rows)
 
 

@@ -27,7 +27,8 @@ ROOT = figures.ROOT
 
 def test_every_benchmark_has_a_target_and_a_main() -> None:
     """Every benchmark has a make target and a `main` function for `python -m bench NAME`."""
-    [targets] = re.findall(r"^\.PHONY: (bulk .*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    makefile = (ROOT / "Makefile").read_text().replace("\\\n", " ")
+    [targets] = re.findall(r"^BENCHMARKS := (.*)$", makefile, re.MULTILINE)
     assert targets.split() == sorted(runner.BENCHES)
     for module, _ in runner.BENCHES.values():
         assert callable(import_module(f"bench.{module}").main)
@@ -49,7 +50,9 @@ def test_page_has_one_section_per_benchmark() -> None:
     """The page has exactly one section per reporting benchmark, and each section names its
     command.
     """
-    sections = dict(re.findall(r"<!-- (\S+) -->\n`make ([a-z-]+)", figures.PAGE.read_text("utf-8")))
+    sections = dict(
+        re.findall(r"<!-- (\S+) -->\n`make bench NAME=([a-z-]+)", figures.PAGE.read_text("utf-8"))
+    )
     writing = {
         name for name, (module, _) in runner.BENCHES.items() if "figures.write(" in _source(module)
     }
@@ -208,7 +211,7 @@ def test_scale_reports_each_setting_and_cluster() -> None:
     lines = list(scale.report({"much": scale.Seen(done, 1.25, done, done)}, clusters))
     assert lines[2] == "| much | 1,500 | 12 | 99 | 1.2 | 1,500 | 1,500 |"
     assert lines[-4:-2] == ["| 1, 8 | 1.6 | 114 |", "| 10, 8 | 4.6 | 110 |"]
-    assert "took 0.90 bytes" in lines[-1]
+    assert "used 0.90 bytes" in lines[-1]
 
 
 def test_tradeoffs_reports_each_level() -> None:
